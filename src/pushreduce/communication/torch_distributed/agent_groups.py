@@ -22,6 +22,7 @@ import torch
 from pushreduce.communication.interface.agent_messages import Line, RendezvousInfo
 from pushreduce.communication.runtime.agent import Connection
 from pushreduce.communication.torch_distributed import exit_gate
+from pushreduce.communication.torch_distributed.groups import gloo_groups
 from pushreduce.communication.torch_distributed.links import LINKS_GROUP
 
 _PIECE = struct.Struct("<12sQQ")
@@ -57,7 +58,9 @@ class _Latch:
         self._lock.release()
 
     def wait(self) -> None:
-        exit_gate.leave()  # Callers take this for a wait inside gloo, but it cannot crash an exiting process.
+        # Callers then take this for a wait inside gloo, but it cannot crash an exiting process.
+        if gloo_groups:
+            exit_gate.leave()
         with self._lock:
             pass
 

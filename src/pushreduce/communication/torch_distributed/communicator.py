@@ -164,7 +164,6 @@ class _Handle:
         self._communicator = communicator
         self._result = operation.target
         self._operation: Operation | None = operation
-        self._limit_seconds = time_limit_seconds()
         self._stalled_before = waiting.stalled_seconds
 
     def done(self) -> bool:
@@ -172,9 +171,10 @@ class _Handle:
         if operation is None or operation.is_done or operation.failure is not None:
             return True
         waited = self._communicator._scheduler.seconds_unanswered(operation)
-        if 0 < self._limit_seconds < waited - (waiting.stalled_seconds - self._stalled_before):
-            rank = self._communicator.rank
-            operation.failure = waiting.waited_too_long(rank, self._limit_seconds, TIME_LIMIT_VARIABLE)
+        waited -= waiting.stalled_seconds - self._stalled_before
+        # A limit is a whole number of seconds, and a script's process group may lengthen it at any time.
+        if waited > 1 and 0 < (limit := time_limit_seconds()) < waited:
+            operation.failure = waiting.waited_too_long(self._communicator.rank, limit, TIME_LIMIT_VARIABLE)
         return operation.failure is not None
 
     def wait(self) -> torch.Tensor:

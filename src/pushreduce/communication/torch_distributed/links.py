@@ -14,7 +14,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from typing import Any
 
@@ -25,7 +25,7 @@ from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import has_agent, one_line
 from pushreduce.communication.torch_distributed import exit_gate
-from pushreduce.communication.torch_distributed.groups import FOREVER
+from pushreduce.communication.torch_distributed.groups import FOREVER, gloo_groups
 
 LINKS_GROUP = "links"
 """The end of the name of each group that carries objects, as opposed to tensors."""
@@ -70,7 +70,7 @@ def wait_until(predicate: Callable[[], bool], timeout_seconds: float = math.inf)
 def ending_job_on_failure(peer: str) -> Iterator[None]:
     """Surrounds calls to gloo or NCCL, which raise RuntimeError if a connection breaks."""
     try:
-        with exit_gate.passing():
+        with exit_gate.passing() if gloo_groups else nullcontext():
             yield
     except RuntimeError as error:
         if raises_failures.get():

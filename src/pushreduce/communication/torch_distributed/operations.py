@@ -61,19 +61,18 @@ class Operation:
     """The stages that are left after `Runner.begin`."""
     lock: threading.Lock = field(default_factory=threading.Lock)
     """Lets either of two threads begin the operation."""
+    device: torch.device = field(init=False)
+    is_on_gpu: bool = field(init=False)
+    is_slow: bool = field(init=False)
+    """Whether it belongs in the scheduler's slow queue."""
 
     def __post_init__(self) -> None:
+        self.device = self.compressed.device if self.compressed else self.source.device
+        self.is_on_gpu = self.device.type == "cuda"
+        self.is_slow = self.is_on_gpu or self.compressed is not None
         if self.is_on_gpu:
             self.computed = torch.cuda.Event()
             self.computed.record(torch.cuda.current_stream(self.device))
-
-    @property
-    def device(self) -> torch.device:
-        return self.compressed.device if self.compressed else self.source.device
-
-    @property
-    def is_on_gpu(self) -> bool:
-        return self.device.type == "cuda"
 
 
 class Runner:

@@ -84,7 +84,7 @@ class Scheduler:
         if would_use_nccl and (nccl.is_left_to_script or nccl.sizes_of_scripts_groups()):
             self._ranks.isend(["script has NCCL"], 0)
         self._posted[operation.name] = operation
-        self._ranks.isend(["posted", operation.name, form, source.numel(), num_bytes, _is_slow(operation)], 0)
+        self._ranks.isend(["posted", operation.name, form, source.numel(), num_bytes, operation.is_slow], 0)
         if compressed:
             self._to_begin.put(operation)
 
@@ -92,7 +92,7 @@ class Scheduler:
         """Returns how long `operation` has waited for other ranks to post it, rather than for earlier transfers."""
         if operation.is_scheduled:
             return 0.0
-        since = max(operation.posted_at, self._idle_since[_is_slow(operation)])
+        since = max(operation.posted_at, self._idle_since[operation.is_slow])
         return max(0.0, time.perf_counter() - since)
 
     def _handle_message(self, source: int, message: list[Any]) -> None:
@@ -147,10 +147,6 @@ class Scheduler:
         self._ranks.barrier()
         for runner in self._runners.values():
             runner.close()
-
-
-def _is_slow(operation: Operation) -> bool:
-    return operation.is_on_gpu or operation.compressed is not None
 
 
 def _mark_done(batch: list[Operation]) -> None:
