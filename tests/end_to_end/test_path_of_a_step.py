@@ -79,7 +79,7 @@ def note(frame, event, _):
 
 def on_step_begin(self, args, state, control, **_):
     global step
-    step = state.global_step + 1 if 4 <= state.global_step < 15 else 0
+    step = state.global_step + 1 if 4 <= state.global_step < 15 or 65 <= state.global_step < 76 else 0
     sys.setprofile(note if step else None)
 
 
@@ -90,7 +90,10 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 with open(f"entered{os.getpid()}", "w") as file:
     json.dump(sorted(entered), file)
 """
-"""Notes what all threads enter in steps 5 to 15. Lambdas and generator expressions count as functions."""
+"""Notes what all threads enter in the steps of `EARLY` and `SETTLED`. Lambdas and generator expressions count too."""
+EARLY = range(5, 16)
+"""In these steps, the ranks still compare every batch, and exchange their speeds every few steps."""
+SETTLED = range(66, 77)
 IN_4_BITS = ("--algorithm", "allreduce", "--setting", "compression=4bit:factored")
 OF_UNEQUAL_WEIGHTS = {
     "engine/guards/final_consensus.py",
@@ -150,31 +153,32 @@ def size_of(entered):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("options", "max_functions", "max_files"),
-    [((), 600, 104), (IN_4_BITS, 620, 100)],
+    ("options", "bounds"),
+    [
+        ((), {EARLY: (500, 89), SETTLED: (450, 87)}),
+        (IN_4_BITS, {EARLY: (520, 88), SETTLED: (475, 86)}),
+    ],
     ids=["default", "4bit"],
 )
-def test_a_step_of_run_is_short_and_follows_the_code_tour(
-    hosts,  # noqa: F811
-    tmp_path,
-    options,
-    max_functions,
-    max_files,
-):
+def test_a_step_of_run_is_short_and_follows_the_code_tour(hosts, tmp_path, options, bounds):  # noqa: F811
     (tmp_path / "program.py").write_text(UNDER_RUN)
-    finish(hosts.start_both(*options, str(tmp_path / "program.py"), FINETUNE))
+    script = FINETUNE, "--arguments", json.dumps({"num_train_epochs": 9})
+    finish(hosts.start_both(*options, str(tmp_path / "program.py"), *script))
     by_step = defaultdict(set)
     for step, path, name in entered_in(hosts.disk(0)):
         if path.endswith(".py"):  # Generated methods, such as those of a dataclass, have no file.
             by_step[step].add((path, name))
-    # Some steps also log, evaluate or check the division of batches. The median is one that does not.
-    usual = sorted(by_step.values(), key=len)[len(by_step) // 2]
-    num_functions, num_files = size_of(usual)
-    print(f"run: a usual step enters {num_functions} functions in {num_files} files")
     print("steps 5 and 6, which check and log, enter {} in {}".format(*size_of(by_step[5] | by_step[6])))
-    # The bounds leave room for the background threads, whose work in a step depends on the timing.
-    assert num_functions <= max_functions
-    assert num_files <= max_files
-    files = {path for path, _ in usual}
-    assert not files & OF_UNEQUAL_WEIGHTS
-    assert files_of_tour("`run`") <= files
+    for steps, (max_functions, max_files) in bounds.items():
+        # Some steps also log, evaluate or check the division of batches. The median is one that does not.
+        usual = sorted((by_step[step] for step in steps), key=len)[len(steps) // 2]
+        num_functions, num_files = size_of(usual)
+        print(
+            f"run: a usual step from {steps.start} on enters {num_functions} functions in {num_files} files"
+        )
+        # The bounds leave room for the background threads, whose work in a step depends on the timing.
+        assert num_functions <= max_functions
+        assert num_files <= max_files
+        files = {path for path, _ in usual}
+        assert not files & OF_UNEQUAL_WEIGHTS
+        assert files_of_tour("`run`") <= files
