@@ -26,6 +26,7 @@ from pushreduce.cluster.hostfile import Host
 from pushreduce.cluster.launch import Launcher, reached_by_ssh, ssh_command, unreachable
 from pushreduce.settings.command_line import HOST_LIST_OPTIONS, HOSTFILE_VARIABLE, Parser
 from pushreduce.settings.section import BAD_INPUT
+from pushreduce.settings.spelling import is_python_file
 from pushreduce.training.checkpointing.names import complete_checkpoints, in_order
 
 _MARK = "PUSHREDUCE_SUPERVISOR"
@@ -36,6 +37,8 @@ _SECONDS_TO_LIST = 60.0
 
 _NUM_RANKS = ("-np", "--np", "-n", "--n", "--num-proc")
 _HOSTFILE = ("-hostfile", "--hostfile", "-machinefile", "--machinefile", "-f")
+_FILE_OPTIONS = ("--algorithm", "--model", "--dataset")
+"""The options of `train` that may name a Python file, which stored settings cannot execute."""
 _CHOSEN_BACKEND = re.compile(rb"^ +backend: (?!auto)(\w+)", re.MULTILINE)
 """Finds the backend in a run's saved settings. Loading them would need the workloads that the job's program adds."""
 
@@ -164,14 +167,15 @@ class JobCommand:
         options.add_argument("--run-dir", "--run_dir", type=Path)
         options.add_argument("--resume", action="store_true")
         options.add_argument("--auto-resume", "--auto_resume", action="store_true")
-        options.add_argument("--algorithm", default="")
+        for flag in _FILE_OPTIONS:
+            options.add_argument(flag, dest=flag, default="")
         known, _ = options.parse_known_args(self._program[1:])
         if known.run_dir is None:
             raise ValueError(
                 f"{self._program[0]} needs --run-dir, so that a restart can find the run: add it"
             )
         self.run_dir: Path = known.run_dir
-        self._algorithm: str = known.algorithm
+        self._files = {flag: word for flag in _FILE_OPTIONS if is_python_file(word := getattr(known, flag))}
         self._is_resumed: bool = known.resume or known.auto_resume
         num_ranks = self._value_of(_NUM_RANKS)
         if num_ranks is not None and not num_ranks.isdigit():
@@ -216,10 +220,8 @@ class JobCommand:
         settings = self.run_dir / "settings.yaml"
         if not settings.exists():  # The run may have begun on other hosts' disks.
             return [*launcher, *self._program, "--auto-resume"]
-        # --resume restores all settings except the backend and an algorithm's file. A trace cannot be resumed.
-        options = ["--run-dir", str(self.run_dir), "--resume", "--no-trace"]
-        if self._algorithm.endswith(".py"):
-            options += ["--algorithm", self._algorithm]
+        # --resume restores all settings except the backend and the Python files. A trace cannot be resumed.
+        options = ["--run-dir", str(self.run_dir), "--resume", "--no-trace", *chain(*self._files.items())]
         if chosen := _CHOSEN_BACKEND.search(settings.read_bytes()):
             options += ["--backend", chosen[1].decode()]
         return [*launcher, self._program[0], *options]
