@@ -15,6 +15,7 @@ import torch
 
 from pushreduce import workloads
 from pushreduce.cli import compare, replay, simulate
+from pushreduce.cluster.supervisor import JobCommand
 from pushreduce.settings.section import SettingsError
 from pushreduce.training.evaluate import score
 from pushreduce.training.reporting.comparison import read_settings
@@ -224,6 +225,17 @@ def test_a_stored_run_executes_no_file(option):
     assert replay.main(["."]) == 2
     assert read_settings(Path())["shards"] == "dirichlet"
     assert not Path("executed").exists()
+
+
+def test_the_supervisor_restarts_with_the_files():
+    Path("own.py").touch()
+    options = ["--model", "own.py", "--dataset=own.py"]
+    RunDirectory(Path()).save_settings(parse(options))
+    files._NAMED.clear()
+    again = JobCommand(["mpirun", "train.py", "--run-dir", ".", *options]).again([], Path("left"))
+    assert "--resume" in again
+    data = parse(again[2:]).data
+    assert data.model == data.dataset == "own.py"
 
 
 @pytest.mark.parametrize(
