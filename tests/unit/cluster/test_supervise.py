@@ -117,7 +117,7 @@ def test_the_installed_command_is_resumed(started, tmp_path, train) -> None:  # 
     process = started(f"mpirun -np 2 {train} --run-dir run --model my.py", "save; [ $n = 2 ] || exit 9")
     _, errors = process.communicate(timeout=60)
     assert process.returncode == 0, errors
-    assert jobs(tmp_path)[1] == f"-np 2 {train} --run-dir run --resume --no-trace"
+    assert jobs(tmp_path)[1] == f"-np 2 {train} --run-dir run --resume --no-trace --model my.py"
 
 
 def test_a_run_that_has_not_started_is_started_again(started, tmp_path) -> None:  # type: ignore[no-untyped-def]
