@@ -155,7 +155,6 @@ TRAINER_METHODS: dict[str, tuple[TrainerClient, ...]] = {
     "get_batch_samples": ("finished job", "data order", "division", "own data"),
     "accelerator.no_sync": ("own data",),
     "training_step": ("division",),
-    "log": ("logs",),
     "floating_point_ops": ("division",),
     "_track_num_input_tokens": ("token count",),
     "callback_handler.call_event": ("token count", "division"),
@@ -185,6 +184,7 @@ TRAINER_VALUES = (
     "accelerator.gather",
     "accelerator.gather_for_metrics",
     "state.init_training_references",
+    "log",
 )
 """The further attributes of such a trainer that get other values for a while."""
 LIGHTNING_NAMES = (
