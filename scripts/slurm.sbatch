@@ -45,10 +45,14 @@ cd "$SLURM_SUBMIT_DIR"
 source .venv/bin/activate
 (($#)) || set -- --dataset synthetic --model resnet50 --algorithm lasgd
 
-run_dir='' previous=''
+# A run's settings restore neither the backend nor a Python file, which they must not execute.
+UNSTORED='^--(backend=.+|(algorithm|model|dataset)=.+\.py)$'
+run_dir='' previous='' unstored=()
 for word; do
   [[ $previous != --run[-_]dir ]] || run_dir=$word
   [[ $word != --run[-_]dir=* ]] || run_dir=${word#*=}
+  [[ ! $previous=$word =~ $UNSTORED ]] || unstored+=("$previous=$word")
+  [[ ! $word =~ $UNSTORED ]] || unstored+=("$word")
   previous=$word
 done
 if [ -z "$run_dir" ]; then
@@ -56,8 +60,8 @@ if [ -z "$run_dir" ]; then
   set -- "$@" --run-dir "$run_dir"
 fi
 if ((${SLURM_RESTART_COUNT:-0})) && [ -e "$run_dir/settings.yaml" ] && [[ " $* " != *" --resume "* ]]; then
-  # The run directory holds all settings. A trace cannot be resumed.
-  set -- --run-dir "$run_dir" --resume --no-trace
+  # The run directory holds all other settings. A trace cannot be resumed.
+  set -- --run-dir "$run_dir" --resume --no-trace "${unstored[@]}"
 fi
 
 # The ranks are started by the environment's mpirun, because srun would use the MPI that Slurm was built for. mpirun itself uses

@@ -59,6 +59,12 @@ def start(tmp_path: Path):  # type: ignore[no-untyped-def]
         ("--run-dir a --seed 1", "--run-dir a --seed 1", "a", None),
         ("--trace --run-dir=a", "--trace --run-dir=a", "a", None),
         (
+            "--run-dir a --model my.py --dataset=my.py --algorithm sgp --backend mpi",
+            "--run-dir a --model my.py --dataset=my.py --algorithm sgp --backend mpi",
+            "a",
+            "--run-dir a --resume --no-trace --model=my.py --dataset=my.py --backend=mpi",
+        ),
+        (
             "--run-dir a --resume --epochs 9",
             "--run-dir a --resume --epochs 9",
             "a",
