@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
+from itertools import cycle
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -36,6 +37,8 @@ _REPORT_SECONDS, _REPORTS_PER_SECOND = 0.5, 25
 """The least time between two reports of a rank's steps, and the most that all ranks together send to rank 0."""
 _MAX_OBSERVATIONS, _MAX_OBSERVED_ELEMENTS = 2, 1 << 28
 """A rank whose unfinished observations exceed both takes no further copies, and all ranks skip those observations."""
+_NUM_NAMES = 4
+"""The observations take turns with so many names for their averages, because Horovod negotiates a new name at length."""
 
 
 class Moment(NamedTuple):
@@ -82,7 +85,9 @@ class JobFigures:
         self.follow_algorithm()
         self._observations: dict[int, tuple[Waits[None], Wait]] = {}
         """The unfinished observations by their milestones, each with what it waits for."""
-        self._num_samples = self._num_copies = self._num_gathers = 0
+        self._names = cycle([(str(number), deque[int]()) for number in range(_NUM_NAMES)])
+        """Each name, with the milestones of the unfinished observations that have it. Only the first may send."""
+        self._num_samples = self._num_copies = 0
         self._reported_at = -math.inf
         self._is_complete = True
         # Only rank 0 uses the rest.
@@ -180,10 +185,7 @@ class JobFigures:
 
     def _largest(self, count: int) -> Waits[int]:
         """Returns the largest of the ranks' counts. All ranks call it in the same order."""
-        self._num_gathers += 1
-        (largest,) = max(
-            (yield from gather(self._observer, self._ranks, [count], f"{self._num_gathers}.counts"))
-        )
+        (largest,) = max((yield from gather(self._observer, self._ranks, [count], "counts")))
         return largest
 
     def _resume(self, milestone: int, work: Waits[None]) -> None:
@@ -193,21 +195,28 @@ class JobFigures:
             self._observations[milestone] = work, wait
 
     def _observing(self, milestone: int, wall_seconds: float) -> Waits[None]:
+        name, users = next(self._names)
+        users.append(milestone)
+        turn = Wait(lambda: users[0] == milestone)
         if self._are_too_many(self._num_copies):
-            yield from self._is_skipped(milestone, is_full=True)
+            yield turn
+            yield from self._is_skipped(milestone, name, is_full=True)
+            users.popleft()
             return
         moment, update = self._moment(wall_seconds), self.update_size.take_message()
         copies = self._evaluator.take_copies()
         self._num_copies += 1
+        yield turn
         # Asking the others takes a round trip, which is needless if the copies of all observations would fit.
         may_be_skipped = self._are_too_many(self._run.milestones.max_observations)
-        if not (may_be_skipped and (yield from self._is_skipped(milestone, is_full=False))):
-            handle = self._observer.average_async(update, f"{milestone}.update")
-            scores = yield from self._evaluator.observe(copies, str(milestone))
+        if not (may_be_skipped and (yield from self._is_skipped(milestone, name, is_full=False))):
+            handle = self._observer.average_async(update, f"{name}.update")
+            scores = yield from self._evaluator.observe(copies, name)
             yield from until_done(handle)
             yield Wait(lambda: milestone == min(self._observations))  # Rank 0 records them in order.
             self._observer.report(Part(milestone, moment, scores, mean_norm(update), None))
         self._num_copies -= 1
+        users.popleft()
 
     def _are_too_many(self, num_copies: int) -> bool:
         """Returns whether a rank with so many unfinished observations has no room for another."""
@@ -215,10 +224,10 @@ class JobFigures:
         is_full = num_copies > _MAX_OBSERVATIONS and num_elements > _MAX_OBSERVED_ELEMENTS
         return is_full and self._evaluator.sends_weights
 
-    def _is_skipped(self, milestone: int, *, is_full: bool) -> Waits[bool]:
+    def _is_skipped(self, milestone: int, name: str, *, is_full: bool) -> Waits[bool]:
         """Returns whether any rank has had no room for its copies. All ranks call it before they send theirs."""
         share = torch.tensor([float(is_full)], device="cpu")
-        yield from until_done(self._observer.average_async(share, f"{milestone}.full"))
+        yield from until_done(self._observer.average_async(share, f"{name}.full"))
         if share and self._ranks.rank == 0:
             logger.warning(
                 "the evaluation at epoch %.3g is skipped, because the copies for earlier ones still wait for a slow "
