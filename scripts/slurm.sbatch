@@ -51,7 +51,8 @@ run_dir='' previous='' unstored=()
 for word; do
   [[ $previous != --run[-_]dir ]] || run_dir=$word
   [[ $word != --run[-_]dir=* ]] || run_dir=${word#*=}
-  [[ ! $previous=$word =~ $UNSTORED ]] || unstored+=("$previous=$word")
+  # An option that has its value after "=" does not take the next word.
+  [[ $previous == *=* || ! $previous=$word =~ $UNSTORED ]] || unstored+=("$previous=$word")
   [[ ! $word =~ $UNSTORED ]] || unstored+=("$word")
   previous=$word
 done
