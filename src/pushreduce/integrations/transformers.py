@@ -279,7 +279,7 @@ class PushReduceCallback(transformers.TrainerCallback):
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Restores this rank's own weights, if an evaluation or a checkpoint has left the consensus model in place."""
-        if self._run is not None and (self._run.has_own_data or self._run.has_ended):
+        if self._run is not None:
             self._run.sync_points.leave_consensus()
 
     on_epoch_begin = on_step_begin
@@ -346,8 +346,7 @@ class _Run:
         """The objects that may keep running averages of the weights (EMA), which `consensus()` must know of."""
         self.sync_points = SyncPoints(optimizer.communicator, [optimizer], self._holders_of_averages)
         self.has_own_data = isinstance(trainer.args, TrainingArguments)
-        self.has_ended = False
-        """Whether `at_end` has run. The loop goes on nonetheless if a callback has loaded the best model."""
+        self._has_ended = False
 
     @property
     def _counts_tokens(self) -> bool:
@@ -366,8 +365,8 @@ class _Run:
 
         No message is then in flight that could change the weights that `call` loads.
         """
-        if not self.has_ended:
-            self.has_ended = True
+        if not self._has_ended:
+            self._has_ended = True
             # The last evaluation or checkpoint may have left the consensus model in place on only some ranks,
             # but all must take part in loading it below.
             self.sync_points.leave_consensus()
