@@ -126,3 +126,18 @@ def test_outside_a_job_the_script_says_how_to_submit_it(start, capfd, name):
     assert start(SLURM_TASKS_PER_NODE=None, **{f"SLURM_{name}": None}) == 2
     (line,) = capfd.readouterr().err.splitlines()
     assert "submit it with sbatch" in line
+
+
+@pytest.mark.parametrize(
+    ("options", "repeated"),
+    [
+        ("--backend=mpi --seed 1", "--backend=mpi"),
+        ("--model=net.py --dataset=data.py", "--model=net.py --dataset=data.py"),
+        ("--model=resnet50 --dataset=data.py", "--dataset=data.py"),
+    ],
+)
+def test_an_option_with_its_value_does_not_take_the_next_word(start, tmp_path, options, repeated):
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a/settings.yaml").touch()
+    assert start("--run-dir", "a", *options.split(), restarts=1) == 0
+    assert (tmp_path / "command").read_text() == f"--run-dir a --resume --no-trace {repeated}\n"
