@@ -1,4 +1,4 @@
-"""Runs the compared scenarios under every setting that `auto` can choose.
+"""Runs the compared scenarios under every update rule that `auto` can choose.
 
 The update rules differ from DDP's, so the values do too. But the results must have the same form, and what is finite or
 equal on all ranks under DDP must stay so.
@@ -48,4 +48,5 @@ def test_all_ranks_get_one_complete_result(program, tmp_path):
     arguments = ["--settings-of-auto", *comparison.scenarios(program, "compared")]
     results = comparison.run(program, "torchrun", 2, tmp_path, arguments)
     assert results[0]["pushreduce"]
+    assert all(results[0]["pushreduce"].values()), "a setting has got no scenario"
     assert not list(problems(results))

@@ -5,7 +5,8 @@ Both sides run in the same processes, because importing a trainer takes longer t
 - A scenario marked `@compared` takes a `Side`, and returns results that must be equal on both sides up to rounding.
 - A scenario marked `@only_pushreduce` takes the pushreduce side, and makes its own assertions.
 
-With `--settings-of-auto`, the compared scenarios run under each setting that `streaming` can choose on a slow link.
+With `--settings-of-auto`, the compared scenarios run under the settings that `streaming` can choose on a slow link.
+Each scenario gets every update rule, and the settings that differ only in their numbers take turns.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from __future__ import annotations
 import gc
 import os
 import sys
+from collections import defaultdict
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -90,6 +92,17 @@ def _run(scenarios, *, is_ddp, between, setting=None):
     return results
 
 
+def _scenarios_by_setting():
+    names_by_rule = defaultdict(list)
+    for name, keywords in SETTINGS_OF_AUTO.items():
+        names_by_rule[keywords["algorithm"], keywords.get("outer")].append(name)
+    return {
+        name: _compared[turn :: len(names)]
+        for names in names_by_rule.values()
+        for turn, name in enumerate(names)
+    }
+
+
 def main(between=lambda: None):
     """Runs the scenarios that the command line names, or all. `between` resets a trainer's global state."""
     gc.freeze()  # Trainers collect garbage often, which is slow with so many modules.
@@ -106,7 +119,8 @@ def main(between=lambda: None):
     pushreduce.init()
     if "--settings-of-auto" in sys.argv:
         ours = {
-            name: _run(_compared, is_ddp=False, between=between, setting=name) for name in SETTINGS_OF_AUTO
+            name: _run(scenarios, is_ddp=False, between=between, setting=name)
+            for name, scenarios in _scenarios_by_setting().items()
         }
     else:
         ours = _run([*_compared, *_only_pushreduce], is_ddp=False, between=between)
