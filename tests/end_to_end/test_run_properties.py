@@ -18,9 +18,9 @@ NAMES_OF_DIFFERENCES = {
 
 
 @pytest.mark.timeout(2 * SECONDS)
-@pytest.mark.parametrize(("seed", "num_jobs"), [(0, 14), slow(1, 84)])
-def test_a_drawn_job_gives_one_machines_result_or_names_the_difference(hosts, seed, num_jobs):  # noqa: F811
-    script = [SCRIPT, str(seed), str(num_jobs)]
+@pytest.mark.parametrize("covered", ["1", slow("2")], ids=["all values", "all pairs"])
+def test_a_drawn_job_gives_one_machines_result_or_names_the_difference(hosts, covered):  # noqa: F811
+    script = [SCRIPT, covered]
     jobs = hosts.start_both(*EXACT, *script)
     alone = run_command(python(*script), cwd=hosts.disk("alone"), timeout_seconds=SECONDS)
     assert alone.exit_code == 0, alone.output

@@ -1,11 +1,13 @@
 """A script for one machine that trains several small jobs, each with a trainer, a loss and a metric drawn at random.
 
-Its arguments are a seed and the number of jobs. It announces each job on standard error, and saves all results.
+With the argument 1, every drawn value occurs in some job, and with 2 every drawn pair of values. It announces each job
+on standard error, and saves all results.
 """
 
 import random
 import sys
 from collections import defaultdict
+from itertools import combinations
 from typing import NamedTuple
 
 import lightning
@@ -16,6 +18,8 @@ from torch.nn.functional import cross_entropy, normalize
 from torch.utils.data import DataLoader
 
 NUM_EPOCHS = 2
+SEED = 1
+NUM_DRAWN_JOBS = 84
 
 
 def of_tokens(scores, batch, **keywords):
@@ -84,6 +88,16 @@ def drawn_jobs(seed, count):
         ["none", "unfreezing", "none", "edit after a pass", "edit before the update"],
     )
     return [Job(*each) for each in zip(*map(dealt, entries), strict=True)]
+
+
+def covering(jobs, size):
+    """Returns a few of the jobs, which still have every combination of `size` entries that any of them has."""
+    uncovered = {job: set(combinations(job._asdict().items(), size)) for job in jobs}
+    chosen = []
+    while any(uncovered.values()):
+        chosen.append(max(uncovered, key=lambda job: len(uncovered[job])))
+        uncovered = {job: missing - uncovered[chosen[-1]] for job, missing in uncovered.items()}
+    return chosen
 
 
 def samples_of(job):
@@ -204,7 +218,7 @@ def train(job):
 
 
 results = []
-for job in drawn_jobs(*map(int, sys.argv[1:])):
+for job in covering(drawn_jobs(SEED, NUM_DRAWN_JOBS), int(sys.argv[1])):
     print(f"the next job is {job}", file=sys.stderr, flush=True)
     results.append(train(job))
 torch.save(results, "results.pt")
