@@ -1,9 +1,7 @@
 """The strategy's collective calls stay within a group of only some ranks."""
 
-import subprocess
-import sys
-
 import pytest
+from launch import python, run_command
 
 PROGRAM = """
 import sys
@@ -27,4 +25,5 @@ torch.multiprocessing.start_processes(run, nprocs=3, start_method="fork")
 
 @pytest.mark.slow
 def test_reduce_and_all_gather(tmp_path):
-    subprocess.run([sys.executable, "-c", PROGRAM, tmp_path], check=True, timeout=200)
+    done = run_command(python("-c", PROGRAM, str(tmp_path)), cwd=tmp_path)
+    assert done.exit_code == 0, done.output
