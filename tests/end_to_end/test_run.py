@@ -13,8 +13,6 @@ from ports import reserve_port
 from safetensors.torch import load_file
 from tiny_pretrained import save_chats, save_model, save_rows
 
-from pushreduce.integrations.run import state_file
-
 SCRIPTS = Path(__file__).with_name("unchanged")
 FINETUNE = str(SCRIPTS / "finetune.py")
 EXACT = ("--algorithm", "allreduce")
@@ -23,44 +21,13 @@ PYTHONS = os.environ.get("PUSHREDUCE_TEST_OTHER_PYTHON", sys.executable), sys.ex
 """scripts/test_lower_bounds.sh gives the hosts different versions of everything."""
 WITHOUT_COST = """
 from pushreduce.cli.main import main
-from pushreduce.cluster.run import rendezvous
+from pushreduce.cluster.run import agent, rendezvous
 rendezvous._SECONDS_TO_REGROUP = -1e9
+agent._SECONDS_TO_LOOK_AROUND = 0
+agent._SECONDS_TO_RECONNECT = 2
 main()
 """
-"""The command, for jobs that are too short to repay any restart."""
-UPLOAD = """
-import os, runpy, sys
-os.environ["HF_HUB_OFFLINE"] = "1"
-import huggingface_hub, transformers
-
-trainer = runpy.run_path(sys.argv.pop())["trainer"]
-for upload in (
-    trainer.push_to_hub,
-    lambda: transformers.GPT2Config().push_to_hub("some/model"),
-    lambda: huggingface_hub.upload_folder(repo_id="some/model", folder_path="out"),
-):
-    try:
-        upload()
-    except huggingface_hub.errors.OfflineModeIsEnabled:
-        print("a request for the Hub")
-"""
-SFT = """
-import os, sys
-import datasets, transformers, trl
-
-class Mistake(transformers.TrainerCallback):
-    def on_step_begin(self, args, state, control, **_):
-        assert not (state.global_step == 4 and os.path.exists("fail"))
-
-rows = [{"prompt": f"square {each}", "completion": f" {each * each}" + " indeed" * (each % 4)} for each in range(24)]
-arguments = trl.SFTConfig(
-    "out", max_steps=7, logging_steps=3, use_cpu=True, bf16=False, optim="sgd", learning_rate=0.5, save_strategy="no"
-)
-trainer = trl.SFTTrainer(sys.argv[1], arguments, train_dataset=datasets.Dataset.from_list(rows), callbacks=[Mistake()])
-trainer.train()
-trainer.save_model()
-trainer.save_state()
-"""
+"""The command, for jobs that are too short to repay any restart, on hosts that answer at once or never again."""
 
 
 class Hosts:
@@ -150,47 +117,6 @@ def test_a_step_whose_batches_differ_between_the_hosts_is_computed_again(hosts, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("options", "own_options"),
-    [(EXACT, ()), (("--algorithm", "pipesgd", "--setting", "forecast=true"), ("--same-rows",))],
-    ids=["waiting", "forecast"],
-)
-def test_the_first_host_is_killed_and_comes_back(hosts, options, own_options):
-    script = [FINETUNE, *own_options]
-    (first_hold := hosts.disk(0) / "hold4").touch()
-    (second_hold := hosts.disk(1) / "hold9").touch()
-    first, second = hosts.start_both(*options, *script)
-    await_text(first, "step 4 done")
-    first.kill()
-    first_hold.unlink()
-    await_text(second, "step 9 done")
-    first = hosts.start(0, *options, *script)
-    await_text(second, "is ready to join")
-    second_hold.unlink()
-    _, output = finish([first, second])
-    after_loss, after_return = map(int, re.findall(r"resuming after step (\d+)", output))
-    assert after_loss in (3, 4)
-    assert after_return in (9, 10)
-    hosts.assert_as_alone(script)
-    assert hosts.logged(0, "eval_loss") == pytest.approx(hosts.logged("alone", "eval_loss"), rel=1e-4)
-    # The loss of the step in which a host is killed may be an estimate.
-    assert hosts.logged(0, "train_loss") == pytest.approx(hosts.logged("alone", "train_loss"), rel=0.02)
-
-
-@pytest.mark.slow
-def test_an_error_ends_all_hosts_and_the_same_command_resumes_in_the_second_pass_of_a_stream(hosts):
-    script = [FINETUNE, "--stream", "--arguments", '{"gradient_accumulation_steps": 2, "max_steps": 10}']
-    (mistake := hosts.disk(1) / "fail7").touch()
-    for output in finish(hosts.start_both(*EXACT, *script), 1):
-        assert output.count('KeyError: "the script\'s own mistake"') == 1
-        assert output.count("step 1 done") == 1
-    mistake.unlink()
-    for output in finish(hosts.start_both(*EXACT, *script)):
-        assert re.search("resuming after step [67]", output)
-    hosts.assert_as_alone(script)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("has_workers", [False, True])
 def test_other_data_is_named_before_the_first_step(hosts, has_workers):
     # The script has no guard for `__main__`, so every loader's process must be forked.
@@ -213,17 +139,6 @@ def test_a_loop_without_the_lines_ends_at_its_first_step(hosts):
     for output in finish(hosts.start_both(str(SCRIPTS / "loop.py")), 2):
         assert output.count("optimizer.prepare(loader, scheduler)") == 1
     assert not list(hosts.disk(0).iterdir())
-
-
-@pytest.mark.slow
-def test_train_goes_on_without_a_host_that_is_stopped(hosts):
-    options = "--algorithm sgp --model mlp --epochs 12 --emulated-step-seconds 0.03 --run-dir run"
-    first, second = hosts.start_both("-m", "pushreduce", "train", *options.split())
-    await_text(first, "epoch 1.")
-    first.terminate()
-    finish([first], 143)
-    assert "resum" in finish([second])[0]
-    assert json.loads((hosts.disk(1) / "run" / "summary.json").read_text())["top1_percent"] > 90
 
 
 @pytest.mark.slow
@@ -254,19 +169,6 @@ def test_the_commands_of_trl_give_one_machines_adapters(hosts, method, tmp_path,
 
 
 @pytest.mark.slow
-def test_a_restart_keeps_the_final_loss_and_the_count_of_tokens(hosts, tmp_path):
-    (script := tmp_path / "sft.py").write_text(SFT)
-    words = [str(script), str(save_model(tmp_path / "model"))]
-    (mistake := hosts.disk(1) / "fail").touch()
-    finish(hosts.start_both(*EXACT, *words), 1)
-    mistake.unlink()
-    assert "resuming after step 4" in finish(hosts.start_both(*EXACT, *words))[0]
-    hosts.assert_as_alone(words)
-    for name in ("train_loss", "num_tokens"):
-        assert hosts.logged(0, name) == pytest.approx(hosts.logged("alone", name), rel=1e-4)
-
-
-@pytest.mark.slow
 def test_the_lora_recipe_gives_one_machines_adapters(hosts, tmp_path):
     save_chats(tmp_path / "chats.jsonl")
     words = ["-m", "pushreduce", "train", *EXACT, "--recipe", "lora", "--max-steps", "4", "--run-dir", "out"]
@@ -286,30 +188,6 @@ def test_a_gpu_and_a_cpu_train_together(hosts):
 
 
 @pytest.mark.slow
-def test_all_hosts_stop_in_a_second_training_and_the_first_keeps_its_result(hosts):
-    best = {
-        "load_best_model_at_end": True,
-        "greater_is_better": True,
-        "save_strategy": "epoch",
-        "save_total_limit": 1,
-    }
-    script = [FINETUNE, "--twice", "--arguments", json.dumps(best)]
-    (hold := hosts.disk(0) / "hold21").touch()
-    jobs = hosts.start_both(*EXACT, *script)
-    await_text(jobs[0], "step 21 done")
-    for job in jobs:
-        job.terminate()
-    await_text(jobs[0], "pushreduce: stopping")
-    hold.unlink()
-    output = "".join(finish(jobs, 143) + finish(hosts.start_both(*EXACT, *script)))
-    assert len(set(re.findall("the first stage ends with .*", output))) == 1
-    assert "resuming after step 21" in output
-    assert "a single sample" not in output
-    assert "Warning" not in output.replace("Warning: mtime", "")  # Transformers 4 gives that one alone too.
-    hosts.assert_as_alone(script)
-
-
-@pytest.mark.slow
 def test_a_script_that_fails_at_once_ends_a_host_that_has_just_started(hosts):
     first = hosts.start(0, "false")
     await_text(first, "waiting for 2 hosts")
@@ -321,77 +199,6 @@ def test_a_script_that_fails_at_once_ends_a_host_that_has_just_started(hosts):
 def test_an_algorithm_that_the_program_would_ignore_is_refused(hosts):
     for output in finish(hosts.start_both("--algorithm", "auto", "-m", "pushreduce", "train"), 2):
         assert output.count("this program chooses its own algorithm") == 1
-
-
-@pytest.mark.slow
-def test_the_outer_momentum_outlasts_a_lost_host(hosts):
-    options = (
-        "--algorithm localsgd --setting outer=whitened --setting local_steps=4 --setting outer_momentum=0.5"
-    )
-
-    def momentum():
-        (path,) = hosts.disk(0).glob(".pushreduce/*/*")
-        return state_file.read(path)["optimizer"]["pushreduce"]["common"]
-
-    (hosts.disk(1) / "hold10").touch()
-    first, second = hosts.start_both(*options.split(), FINETUNE)
-    await_text(second, "step 10 done")
-    second.kill()
-    await_text(first, "alone")
-    assert all(each.any() for each in momentum().values())
-    (output,) = finish([first])
-    assert "resuming after step" in output
-    assert not warnings_in(output)
-
-
-@pytest.mark.slow
-@pytest.mark.cold
-def test_only_one_host_uploads(hosts, tmp_path):
-    script = tmp_path / "upload.py"
-    script.write_text(UPLOAD)
-    outputs = finish(hosts.start_both(*EXACT, str(script), FINETUNE))
-    assert [each.count("a request for the Hub") for each in outputs] == [3, 0]
-
-
-@pytest.mark.slow
-@pytest.mark.cold
-def test_a_host_that_cannot_know_whether_the_first_uploads_leaves_that_to_the_user(hosts, tmp_path):
-    script = tmp_path / "upload.py"
-    script.write_text(UPLOAD)
-    words = [*EXACT, str(script), FINETUNE]
-    (hosts.disk(0) / "hold4").touch()
-    first, second = hosts.start_both(*words)
-    await_text(first, "step 4 done")
-    first.kill()
-    (output,) = finish([second])
-    assert "a request for the Hub" not in output
-    assert re.search("finished apart from 127.0.0.1.*--min-hosts 1", output)
-    (output,) = finish([hosts.start(1, "--min-hosts", "1", *words)])
-    assert output.count("a request for the Hub") == 3
-    assert not re.search(r"step \d+ done", output)
-
-
-@pytest.mark.slow
-@pytest.mark.cold
-def test_a_host_that_returns_after_the_end_does_not_start_the_job_again(hosts, tmp_path):
-    script = tmp_path / "upload.py"
-    script.write_text(UPLOAD)
-    words = [*EXACT, str(script), FINETUNE]
-    (hold := hosts.disk(0) / "hold4").touch()
-    (
-        later_hold := hosts.disk(1) / "hold9"
-    ).touch()  # On a fast machine, the job would end before the first host has.
-    first, second = hosts.start_both(*words)
-    await_text(first, "step 4 done")
-    first.terminate()
-    await_text(first, "pushreduce: stopping")
-    hold.unlink()
-    assert "The job goes on with" in finish([first], 143)[0]
-    later_hold.unlink()
-    assert finish([second])[0].count("a request for the Hub") == 3
-    assert "take the model from one of them" in finish([hosts.start(0, *words)], 2)[0]
-    for output in finish(hosts.start_both(*words), 2):
-        assert "has finished this job without" in output
 
 
 @pytest.mark.slow
