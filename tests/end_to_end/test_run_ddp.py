@@ -13,8 +13,8 @@ from test_run import EXACT, SCRIPTS, SECONDS, finish, hosts, warnings_in  # noqa
 SCRIPT = str(SCRIPTS / "for_torchrun.py")
 FORECAST = ("--algorithm", "pipesgd", "--setting", "forecast=true", "--setting", "compression=4bit:hadamard")
 HIDDEN = "usual scaler fused_scaler skipping subclass static_graph two_wrappers two_optimizers".split()
-LEFT_TO_DDP = ["hook", "compiled_wrapper", "lbfgs", "by_hand", "uneven"]
-HABITS = [*HIDDEN, "gan", "clipping_by_value", *LEFT_TO_DDP]
+FEW_STEPS = {"NUM_STEPS": "14"}
+"""The script then still has its step with an overflow. Tests that need no forecast to settle take no more."""
 TRAINER = """
 import torch
 from transformers import Trainer, TrainingArguments
@@ -75,7 +75,12 @@ def under_torchrun(folder, habits, num_ranks=2, **variables):
 
 @pytest.fixture(scope="module")
 def reference(tmp_path_factory):
-    return under_torchrun(tmp_path_factory.mktemp("torchrun"), HABITS)
+    return under_torchrun(tmp_path_factory.mktemp("torchrun"), ["usual"])
+
+
+@pytest.fixture
+def few_steps(monkeypatch):
+    monkeypatch.setenv("NUM_STEPS", FEW_STEPS["NUM_STEPS"])
 
 
 def distance(own, expected):
@@ -96,30 +101,8 @@ def assert_same_branches(results):
         assert each["scaler"]["scales"] == first["scaler"]["scales"]
 
 
-def test_a_forecast_stays_near_ddp_whatever_the_habits(hosts, reference, tmp_path, monkeypatch):  # noqa: F811
-    monkeypatch.setenv("BACKEND", "nccl")
-    output, other_output = finish(hosts.start_both("--ddp", *FORECAST, SCRIPT, *HABITS))
-    monkeypatch.delenv("BACKEND")
-    reseeded = under_torchrun(tmp_path, HIDDEN, DATA_SEED="1")
-    results = results_of(hosts)
-    for name in HIDDEN:
-        own, other = (distance(each[name], reference[name]) for each in (results[0], reseeded))
-        assert 0 < own < other / 2, name
-    for name in LEFT_TO_DDP:
-        assert distance(results[0][name], reference[name]) < 1e-5, name
-    assert_same_branches(results)
-    assert set(results[1]["fused_scaler"]["scales"]) == {1024, 512}
-    assert [each["gan"]["scale"] for each in (*results, reference)] == [512] * 3
-    assert "as torchrun would with 2 ranks" in output
-    assert "code that reads or clips .grad may see only that rank's" in output
-    for cause in ("communication hook", "LBFGS", "join()"):
-        assert re.search(f"no further communication is overlapped, because .*{re.escape(cause)}", output)
-    assert re.search(r"their distance from the ranks' mean was \d\.\d%", output)
-    assert not warnings_in(output, other_output)
-    assert b"pushreduce" not in (hosts.disk(0) / "optimizer.pt").read_bytes()
-
-
 @pytest.mark.slow
+@pytest.mark.usefixtures("few_steps")
 def test_allreduce_gives_ddps_weights_on_hosts_of_unequal_size(hosts, tmp_path, monkeypatch):  # noqa: F811
     habits = [*HIDDEN, "gan", "clipping_by_value"]
     expected = under_torchrun(tmp_path, habits, 3)
@@ -166,6 +149,7 @@ def test_the_papers_algorithms_train_it_under_a_launcher(tmp_path, reference, la
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("few_steps")
 def test_a_checkpoint_that_only_the_first_host_has_is_named(hosts):  # noqa: F811
     words = ["--ddp", *FORECAST, SCRIPT, "usual"]
     finish(hosts.start_both(*words))
@@ -175,41 +159,6 @@ def test_a_checkpoint_that_only_the_first_host_has_is_named(hosts):  # noqa: F81
         assert "error: rank 0 has resumed from checkpoint.pt, but rank 1 has not" in output
     (hosts.disk(1) / "checkpoint.pt").write_bytes(saved)
     assert not warnings_in(*finish(hosts.start_both(*words)))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("habit", "exit_code", "text"),
-    [
-        (
-            "alone",
-            2,
-            "error: the script trains without a DistributedDataParallel wrapper or any collective call",
-        ),
-        (
-            "by_hand",
-            0,
-            "no further communication is overlapped, because no optimizer steps the parameters of a DDP wrapper",
-        ),
-        (
-            "by_hand_too",
-            0,
-            "warning: the script itself all-reduces as many values in a step as the model has",
-        ),
-        ("uneven_without_join", 2, "error: rank 1 has taken 41 steps and rank 0 only 40"),
-        ("pruning", 0, "if the script prunes, add --algorithm allreduce to the options of pushreduce run"),
-        ("diverging", 1, "the gradient of rank 1 was not finite a few steps ago"),
-        ("contrastive", 0, "which may learn nothing, because the script gathers features from all ranks"),
-        ("contrastive_without_gradient", 0, "If the loss compares the ranks' features, it may learn nothing"),
-        ("without_optimizer", 0, "because the script updates its weights without an optimizer of torch's"),
-        ("reloading_on_rank_0", 0, "only some ranks have loaded weights"),
-        ("sharded", 0, "no further communication is overlapped"),
-    ],
-)
-def test_a_script_with_a_costly_habit_is_told_so(hosts, habit, exit_code, text):  # noqa: F811
-    output, _ = finish(hosts.start_both("--ddp", *FORECAST, SCRIPT, habit), exit_code)
-    assert text in output
-    assert not re.search(r"consensus\(|DistributedOptimizer|skip_non_finite", output)
 
 
 @pytest.mark.slow

@@ -3,11 +3,10 @@
 import pytest
 import torch
 from launch import launched, python, run_command, run_under_launcher
-from slow_cases import slow
 from test_run import EXACT, SCRIPTS, SECONDS, finish, hosts  # noqa: F401
 from test_run_ddp import FORECAST, SCRIPT, distance, results_of, under_torchrun
 
-DRAWN_CALLS = str(SCRIPTS / "drawn_calls.py")
+DRAWN_CALLS = str(SCRIPTS / "drawn_calls.py"), "12"
 CATCHING_ERRORS = """
 import sys, torch, torch.distributed as dist
 dist.init_process_group("gloo")
@@ -35,19 +34,28 @@ print("seen:", time_limit_seconds(), sys.argv[1:])
 """
 
 
-@pytest.mark.parametrize("launcher", ["hosts", slow("mpirun")])
-def test_drawn_programs_of_calls_give_gloos_results(hosts, tmp_path, launcher):  # noqa: F811
-    words = [DRAWN_CALLS, "12"]
-    done = run_command(launched(3, python(*words), "torchrun"), cwd=tmp_path, timeout_seconds=SECONDS)
+def received_in(folder):
+    return [torch.load(folder / f"calls{rank}.pt") for rank in range(3)]
+
+
+@pytest.fixture(scope="module")
+def received_on_gloo(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("gloo")
+    done = run_command(launched(3, python(*DRAWN_CALLS), "torchrun"), cwd=folder, timeout_seconds=SECONDS)
     assert done.exit_code == 0, done.output
+    return received_in(folder)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("launcher", ["hosts", "mpirun"])
+def test_drawn_programs_of_calls_give_gloos_results(hosts, received_on_gloo, launcher):  # noqa: F811
+    words = ["--ddp", *DRAWN_CALLS]
     if launcher == "hosts":
-        finish([hosts.start(host, "--ddp", "--processes", str(host + 1), *words) for host in range(2)])
+        finish([hosts.start(host, "--processes", str(host + 1), *words) for host in range(2)])
     else:
-        done = run_under_launcher(3, ["--ddp", *words], launcher, cwd=hosts.disk(0), timeout_seconds=SECONDS)
+        done = run_under_launcher(3, words, launcher, cwd=hosts.disk(0), timeout_seconds=SECONDS)
         assert done.exit_code == 0, done.output
-    for rank in range(3):
-        path = hosts.disk(0) / f"calls{rank}.pt"
-        assert torch.load(path) == torch.load(tmp_path / f"calls{rank}.pt")
+    assert received_in(hosts.disk(0)) == received_on_gloo
 
 
 def test_habits_that_rely_on_ddps_rules_keep_its_model_under_a_forecast(hosts, tmp_path):  # noqa: F811

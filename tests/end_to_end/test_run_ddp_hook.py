@@ -5,7 +5,9 @@ import torch
 from launch import run_under_launcher
 from slow_cases import slow
 from test_run import EXACT, SECONDS, finish, hosts, warnings_in  # noqa: F401
-from test_run_ddp import HIDDEN, SCRIPT, distance, results_of, under_torchrun
+from test_run_ddp import FEW_STEPS, HIDDEN, SCRIPT, distance, few_steps, results_of, under_torchrun  # noqa: F401
+
+pytestmark = pytest.mark.usefixtures("few_steps")
 
 COMPRESSED = (*EXACT, "--setting", "compression=8bit")
 HOOKED = [
@@ -14,17 +16,11 @@ HOOKED = [
     *"late_hook new_head validating_first own_bucket_size without_batches training_a_copy".split(),
 ]
 HABITS = [*HOOKED, "hook", "public_hook"]
-FEW_STEPS = {"NUM_STEPS": "14"}
 
 
 @pytest.fixture(scope="module")
 def reference(tmp_path_factory):
     return under_torchrun(tmp_path_factory.mktemp("torchrun"), HABITS, **FEW_STEPS)
-
-
-@pytest.fixture(autouse=True)
-def few_steps(monkeypatch):
-    monkeypatch.setenv("NUM_STEPS", FEW_STEPS["NUM_STEPS"])
 
 
 @pytest.mark.parametrize(

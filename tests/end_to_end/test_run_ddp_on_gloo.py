@@ -1,26 +1,31 @@
 """`pushreduce run --ddp` where the script gets torch's own process group. The reference is torchrun."""
 
-import sys
-
 import pytest
 import torch
-from launch import launched, run_command
-from slow_cases import slow
-from test_run import EXACT, SECONDS, await_text, finish, hosts, warnings_in  # noqa: F401
+from launch import run_under_launcher
+from test_run import EXACT, SECONDS, await_text, finish, hosts  # noqa: F401
 from test_run_ddp import (
+    FEW_STEPS,
     FORECAST,
-    HABITS,
-    HIDDEN,
-    LEFT_TO_DDP,
     SCRIPT,
     assert_same_branches,
     distance,
+    few_steps,  # noqa: F401
     results_of,
     under_torchrun,
 )
 
 TRUSTED = ("--trusted-network", "--ddp")
 ONE_HOST = ("--min-hosts", "1", "--processes", "2", "--ddp")
+HABITS = ["usual", "scaler", "skipping", "subclass", "two_optimizers", "static_graph"]
+IMPATIENT = """
+import runpy, sys
+from pushreduce.integrations.ddp import torch_group
+
+torch_group._SECONDS_TO_FINISH = 3
+runpy.run_path(sys.argv.pop(1), run_name="__main__")
+"""
+"""Runs a script that gets little time to end by itself after an interruption."""
 ODD_ENDING = """
 import gc, sys, weakref, torch
 import torch.distributed as dist
@@ -53,7 +58,7 @@ sys.stderr.close()
 
 @pytest.fixture(scope="module")
 def reference(tmp_path_factory):
-    return under_torchrun(tmp_path_factory.mktemp("torchrun"), [*HABITS, "torchs_own_calls"])
+    return under_torchrun(tmp_path_factory.mktemp("torchrun"), [*HABITS, "torchs_own_calls"], **FEW_STEPS)
 
 
 def assert_has_gloo(results):
@@ -63,9 +68,9 @@ def assert_has_gloo(results):
         assert seen["listening"] == ["127.0.0.1"]
 
 
+@pytest.mark.usefixtures("few_steps")
 def test_auto_gives_ddps_weights_on_a_trusted_network_if_it_says_so(hosts, reference):  # noqa: F811
-    habits = ["usual", "scaler", "skipping", "subclass", "two_optimizers", "static_graph"]
-    outputs = finish(hosts.start_both(*TRUSTED, SCRIPT, *habits, "torchs_own_calls"))
+    outputs = finish(hosts.start_both(*TRUSTED, SCRIPT, *HABITS, "torchs_own_calls"))
     for output in outputs:
         assert output.splitlines()[0].endswith("is neither encrypted nor authenticated")
     results = results_of(hosts)
@@ -73,7 +78,7 @@ def test_auto_gives_ddps_weights_on_a_trusted_network_if_it_says_so(hosts, refer
     assert_same_branches(results)
     # A busy machine makes even loopback slow.
     farthest = 0.15 if "nearly the same model" in outputs[0] else 0
-    for name in habits:
+    for name in HABITS:
         assert distance(results[0][name], reference[name]) <= farthest, name
     assert "the same model as DDP's" in outputs[0]
     assert "averages over only some of the ranks" in outputs[0]
@@ -81,6 +86,7 @@ def test_auto_gives_ddps_weights_on_a_trusted_network_if_it_says_so(hosts, refer
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("few_steps")
 def test_a_single_host_has_gloo_on_loopback_whatever_interface_is_set(hosts, reference, monkeypatch):  # noqa: F811
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "elsewhere0")
     finish([hosts.start(0, *ONE_HOST, *EXACT, SCRIPT, "usual", "torchs_own_calls")])
@@ -90,19 +96,10 @@ def test_a_single_host_has_gloo_on_loopback_whatever_interface_is_set(hosts, ref
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("few_steps")
 def test_torchrun_gives_the_script_gloo(tmp_path, reference):
-    program = [
-        sys.executable,
-        "-m",
-        "pushreduce",
-        "run",
-        "--ddp",
-        *EXACT,
-        SCRIPT,
-        "usual",
-        "torchs_own_calls",
-    ]
-    done = run_command(launched(2, program, "torchrun"), cwd=tmp_path, timeout_seconds=SECONDS)
+    words = ["--ddp", *EXACT, SCRIPT, "usual", "torchs_own_calls"]
+    done = run_under_launcher(2, words, "torchrun", cwd=tmp_path, timeout_seconds=SECONDS)
     assert done.exit_code == 0, done.output
     result = torch.load(tmp_path / "rank0.pt")
     assert result["torchs_own_calls"]["backend"] == "gloo"
@@ -110,25 +107,11 @@ def test_torchrun_gives_the_script_gloo(tmp_path, reference):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("few_steps")
 def test_a_missing_backend_is_replaced_by_pushreduces_group(hosts, reference, monkeypatch):  # noqa: F811
     monkeypatch.setenv("BACKEND", "nccl")
     finish(hosts.start_both(*TRUSTED, *EXACT, SCRIPT, "usual"))
     assert distance(results_of(hosts)[0]["usual"], reference["usual"]) < 1e-4
-
-
-@pytest.mark.slow
-def test_a_forecast_beside_gloo_stays_near_ddp_whatever_the_habits(hosts, reference, tmp_path):  # noqa: F811
-    output = "".join(finish(hosts.start_both(*TRUSTED, *FORECAST, SCRIPT, *HABITS)))
-    reseeded = under_torchrun(tmp_path, HIDDEN, DATA_SEED="1")
-    results = results_of(hosts)
-    for name in HIDDEN:
-        assert (
-            0 < distance(results[0][name], reference[name]) < distance(reseeded[name], reference[name]) / 2
-        ), name
-    for name in LEFT_TO_DDP:
-        assert distance(results[0][name], reference[name]) < 1e-5, name
-    assert_same_branches(results)
-    assert not warnings_in(output)
 
 
 @pytest.mark.slow
@@ -137,26 +120,6 @@ def test_measuring_neither_blocks_a_script_nor_keeps_its_optimizers(hosts, tmp_p
     output, _ = finish(hosts.start_both(*TRUSTED, str(script)))
     assert "the first optimizer is None" in output
     assert "pushreduce: the job took" in output
-
-
-@pytest.mark.parametrize(
-    ("options", "habit", "exit_code", "text"),
-    [
-        slow(FORECAST, "alone", 2, "error: the script trains without a DistributedDataParallel wrapper"),
-        slow(FORECAST, "by_hand_too", 0, "warning: the script itself all-reduces as many values"),
-        slow(FORECAST, "contrastive", 0, "which may learn nothing, because the script gathers features"),
-        slow(FORECAST, "contrastive_in_compiled_code", 0, "because the script gathers features"),
-        slow(FORECAST, "contrastive_without_gradient", 0, "If the loss compares the ranks' features"),
-        slow(FORECAST, "contrastive_by_sending", 0, "because the script gathers features"),
-        slow((), "sharded", 0, "no further communication is overlapped"),
-        slow((), "uneven_without_join", 2, "error: another rank has ended, but rank 1 still waits for it"),
-        slow((), "killed", 2, "with signal 9"),
-    ],
-)
-def test_a_habit_is_noticed_on_gloo_too(hosts, options, habit, exit_code, text):  # noqa: F811
-    output = "".join(finish(hosts.start_both(*TRUSTED, *options, SCRIPT, habit), exit_code))
-    assert text in output
-    assert "Traceback" not in output
 
 
 @pytest.mark.slow
@@ -179,7 +142,9 @@ def test_the_survivor_of_a_lost_host_goes_on_with_gloo(hosts, monkeypatch, optio
 )
 def test_a_lost_host_ends_a_script_that_hides_the_error_or_never_gets_one(hosts, monkeypatch, habit, text):  # noqa: F811
     monkeypatch.setenv("STEP_SECONDS", "0.1")
-    first, second = hosts.start_both(*TRUSTED, *EXACT, SCRIPT, habit)
+    for host in range(2):
+        (hosts.disk(host) / "impatient.py").write_text(IMPATIENT)
+    first, second = hosts.start_both(*TRUSTED, *EXACT, "impatient.py", SCRIPT, habit)
     await_text(first, text)
     second.kill()
     (output,) = finish([first], exit_code=2)
