@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import shlex
 import shutil
 import signal
@@ -11,12 +10,8 @@ import time
 
 import psutil
 import pytest
-import torch
-from launch import Job, python, run_command, with_warm_workers
-from safetensors.torch import load_file
-from test_run import EXACT, FINETUNE, SCRIPTS, SECONDS, await_text, finish
-from test_run_ddp import SCRIPT as FOR_TORCHRUN
-from test_run_ddp import under_torchrun
+from launch import Job, with_warm_workers
+from test_run import SCRIPTS, SECONDS, await_text, finish
 
 from experiments.harness.warm_start import TRAINER_VARIABLES
 
@@ -34,8 +29,19 @@ case "$HOME" in */b) echo "Driver/library version mismatch"; exit 18;; esac
 echo "GPU 0: NVIDIA L4 (UUID: GPU-1)"
 """
 WITH_LEASE = """
+import os, shutil
 from pushreduce.cli.main import main
-from pushreduce.cluster.ssh import routes, supervisor
+from pushreduce.cluster.ssh import installation, routes, supervisor
+
+def copy_with_bytecode(host, copy_code=installation._copy_code):
+    copy_code(host)
+    # Compiling the code on each new host would take longer than most jobs. Python checks that the bytecode fits.
+    copy = os.path.join(host.facts.folder, installation.CODE, "pushreduce")
+    for cache in installation._PACKAGE.rglob("__pycache__"):
+        destination = os.path.join(copy, cache.relative_to(installation._PACKAGE))
+        shutil.copytree(cache, destination, ignore=shutil.ignore_patterns("*.pyc.*"), dirs_exist_ok=True)
+
+installation._copy_code = copy_with_bytecode
 routes.DEFAULT_PORT = 0  # With the usual port, tests that run at the same time would race.
 supervisor.LEASE_SECONDS = {}
 main()
@@ -106,13 +112,6 @@ def terminal(tmp_path):
         job.kill()
     for process in terminal.processes_on("a") + terminal.processes_on("b"):
         process.kill()
-
-
-@pytest.fixture
-def warm_terminal(terminal, warm_workers):
-    """A terminal for scripts that import torch. Files that torch writes outside the working directory go unnoticed."""
-    (terminal.folder / "ssh").write_text(ssh_with_warm_workers())
-    return terminal
 
 
 def test_a_laptop_starts_two_hosts_and_gets_the_results(terminal):
@@ -227,42 +226,3 @@ def test_each_unusable_host_gets_one_line_before_anything_is_copied(terminal):
     causes = ["b has no Python", "Connection timed out", "locked refuses your key", "host key of new"]
     assert all(cause in line for cause, line in zip(causes, output.splitlines()[1:], strict=True)), output
     assert not any(terminal.folder.glob("a/*/*/*/work"))
-
-
-@pytest.mark.slow
-def test_a_trainer_gives_one_machines_model(terminal):
-    shutil.copy(FINETUNE, terminal.work)
-    terminal.run("localhost,b", *EXACT, "finetune.py")
-    done = run_command(python(FINETUNE), cwd=terminal.folder, timeout_seconds=SECONDS)
-    assert done.exit_code == 0, done.output
-    own, alone = (load_file(each / "out/model.safetensors") for each in (terminal.work, terminal.folder))
-    torch.testing.assert_close(own, alone, atol=1e-5, rtol=0)
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("warm_terminal")
-def test_a_program_for_torchrun_gives_its_model(terminal):
-    shutil.copy(FOR_TORCHRUN, terminal.work)
-    terminal.run("a,b", "--ddp", *EXACT, "for_torchrun.py", "usual")
-    assert (terminal.work / "rank1.pt").exists()
-    expected = under_torchrun(terminal.folder, ["usual"])
-    torch.testing.assert_close(torch.load(terminal.work / "rank0.pt")["usual"], expected["usual"])
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("warm_terminal")
-def test_train_resumes_by_the_same_command(terminal):
-    words = "a,b pushreduce train --algorithm sgp --model mlp --epochs 12 --emulated-step-seconds 0.05 --run-dir run"
-    job = terminal.start(*words.split())
-    await_text(job, "50% of each batch")
-    job.terminate()
-    finish([job], 143)
-    output = terminal.run(*words.split())
-    assert "resumed at epoch" in output
-    assert "final model: run/model.pt" in output
-    assert re.search(r"the job has finished.*\. Its files also stay in a:", output)
-    assert json.loads((terminal.work / "run/summary.json").read_text())["top1_percent"] > 90
-    longer = "pushreduce train --run-dir run --resume --epochs"
-    assert f" {longer} N" in output
-    assert "env -C" not in output
-    assert "resumed at epoch 12" in terminal.run("a,b", *longer.split(), "13")

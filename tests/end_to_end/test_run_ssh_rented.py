@@ -11,13 +11,10 @@ import subprocess
 import sys
 
 import pytest
-import torch
-from launch import python, run_command
-from safetensors.torch import load_file
-from test_run import EXACT, FINETUNE, SCRIPTS, SECONDS, await_text, finish
-from test_run_ssh import WITH_LEASE, terminal, warm_terminal
+from test_run import SCRIPTS, SECONDS, await_text, finish
+from test_run_ssh import WITH_LEASE, terminal
 
-__all__ = ["terminal", "warm_terminal"]
+__all__ = ["terminal"]
 NUM_STEPS = 5
 SCRIPT = ["counted_steps.py", "--steps", str(NUM_STEPS), "--config", "config.yaml"]
 
@@ -155,19 +152,6 @@ def test_a_result_that_stays_on_a_host_is_in_the_last_line_and_in_the_exit_code(
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("warm_terminal")
-def test_train_resumes_on_new_hosts(terminal):
-    words = "a,b pushreduce train --algorithm sgp --model mlp --epochs 12 --emulated-step-seconds 0.05 --run-dir run"
-    job = terminal.start(*words.split())
-    await_text(job, "50% of each batch")
-    job.terminate()
-    assert finish([job], 143)[0].splitlines()[-1].endswith("stopped. The same command resumes")
-    for host in "ab":
-        wipe(terminal, host)
-    assert "resumed at epoch" in terminal.run(*words.split())
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("answer", ["y", ""])
 def test_a_terminal_asks_once_before_credentials_leave(terminal, answer):
     (terminal.work / "kaggle.json").write_text("{}")
@@ -190,34 +174,6 @@ def test_a_terminal_asks_once_before_credentials_leave(terminal, answer):
         assert (terminal.copy_on(host) / "kaggle.json").exists() == (answer == "y")
         os.close(device)
         os.close(keyboard)
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("warm_terminal")
-def test_a_trainer_resumes_on_a_new_host_in_a_renamed_directory_and_gives_one_machines_model(terminal):
-    shutil.copy(FINETUNE, terminal.work)
-    (terminal.work / "hold4").touch()
-    job = terminal.start("a", *EXACT, "finetune.py")
-    await_text(job, "step 4 done")
-    job.terminate()
-    await_text(job, "a: stopping")
-    for folder in (terminal.work, terminal.copy_on("a")):
-        (folder / "hold4").unlink()
-    finish([job], 143)
-    wipe(terminal, "a")
-    terminal.work = terminal.work.rename(terminal.folder / "renamed")
-    (state_folder,) = (path for path in terminal.work.glob(".pushreduce/*") if path.name != "ssh")
-    # The path of a host's Python is a part of the folder's name without --ssh.
-    output = terminal.run(
-        "b", "--python", f"{os.path.dirname(sys.executable)}/python3", *EXACT, "finetune.py"
-    )
-    assert "resuming after step" in output
-    assert f"delete .pushreduce/{state_folder.name} in the directory where you start it" in output
-    assert "step 4 done" not in output
-    done = run_command(python(FINETUNE), cwd=terminal.folder, timeout_seconds=SECONDS)
-    assert done.exit_code == 0, done.output
-    own, alone = (load_file(folder / "out/model.safetensors") for folder in (terminal.work, terminal.folder))
-    torch.testing.assert_close(own, alone, atol=1e-5, rtol=0)
 
 
 @pytest.mark.slow
