@@ -20,14 +20,19 @@ SECONDS = 600
 PYTHONS = os.environ.get("PUSHREDUCE_TEST_OTHER_PYTHON", sys.executable), sys.executable
 """scripts/test_lower_bounds.sh gives the hosts different versions of everything."""
 WITHOUT_COST = """
+import hashlib
 from pushreduce.cli.main import main
 from pushreduce.cluster.run import agent, rendezvous
 rendezvous._SECONDS_TO_REGROUP = -1e9
 agent._SECONDS_TO_LOOK_AROUND = 0
 agent._SECONDS_TO_RECONNECT = 2
+hashlib.scrypt = lambda secret, scrypt=hashlib.scrypt, **options: scrypt(secret, **options | {"n": 2})
 main()
 """
-"""The command, for jobs that are too short to repay any restart, on hosts that answer at once or never again."""
+"""The command, for jobs that are too short to repay any restart, on hosts that answer at once or never again.
+
+Nobody tries to guess their secret, so deriving the key from it need not be slow.
+"""
 
 
 class Hosts:
