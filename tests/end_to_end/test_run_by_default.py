@@ -7,7 +7,6 @@ import test_run
 import torch
 from launch import python, run_command
 from safetensors.torch import load_file
-from slow_cases import slow
 from test_run import SCRIPTS, SECONDS, finish, hosts  # noqa: F401
 
 SCRIPT = str(SCRIPTS / "language_model.py")
@@ -34,8 +33,12 @@ def weights_in(folder):
 @pytest.mark.parametrize(
     ("options", "line"),
     [
-        pytest.param((), "the gradients travel in", marks=pytest.mark.cold),
-        slow(("--algorithm", "forecast"), "forecast chose `--algorithm pipesgd"),
+        ((), "the gradients travel in"),
+        pytest.param(
+            ("--algorithm", "forecast"),
+            "forecast chose `--algorithm pipesgd",
+            marks=[pytest.mark.slow, pytest.mark.cold],
+        ),
     ],
     ids=["auto", "forecast"],
 )

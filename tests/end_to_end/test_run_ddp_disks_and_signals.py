@@ -15,7 +15,7 @@ SCRIPT = str(SCRIPTS / "disks_and_signals.py")
 NAMED_IN_ERROR = (
     r"the error on (.+) names {}, which (?!\1 has).+ has and \1 lacks, because each host has its own disk"
 )
-GROUPS = pytest.mark.parametrize("options", [FORECAST, slow(["--trusted-network"])], ids=["own", "gloo"])
+GROUPS = pytest.mark.parametrize("options", [slow(FORECAST), ["--trusted-network"]], ids=["own", "gloo"])
 
 
 @pytest.mark.parametrize(

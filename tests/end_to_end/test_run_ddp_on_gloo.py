@@ -68,6 +68,7 @@ def assert_has_gloo(results):
         assert seen["listening"] == ["127.0.0.1"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("few_steps")
 def test_auto_gives_ddps_weights_on_a_trusted_network_if_it_says_so(hosts, reference):  # noqa: F811
     outputs = finish(hosts.start_both(*TRUSTED, SCRIPT, *HABITS, "torchs_own_calls"))
