@@ -5,10 +5,11 @@ from __future__ import annotations
 import functools
 import importlib.util
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from importlib.machinery import ModuleSpec
 from pkgutil import resolve_name
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any, Literal
 
 COLLECTIVES = (
@@ -213,6 +214,10 @@ LIGHTNING_NAMES = (
 
 _installed: dict[str, Callable[..., Any]] = {}
 _undoers: list[Callable[[], object]] = []
+_Change = tuple[Callable[..., Any], Callable[..., Any]]
+"""An old function and its replacement."""
+_postponed: list[list[_Change]] = []
+"""For each open `together`, the changes that other modules have yet to get."""
 
 
 def install(
@@ -241,6 +246,16 @@ def install(
     _installed[key] = patched
     _rebind(target, original, patched, in_all_modules)
     at_undo(lambda: _rebind(target, patched, original, in_all_modules))
+
+
+@contextmanager
+def together() -> Iterator[None]:
+    """Returns a context whose patches share one search of all modules, at its end. A search takes about 20 ms."""
+    _postponed.append([])
+    try:
+        yield
+    finally:
+        _rebind_in_all_modules(_postponed.pop())
 
 
 def install_until_exit(target: str, replacement: Callable[..., Any]) -> None:
@@ -306,8 +321,9 @@ def at_undo(action: Callable[[], object]) -> None:
 def undo_all() -> None:
     """Returns the other libraries to their own behaviour. It runs when the ranks shut down."""
     _installed.clear()
-    while _undoers:
-        _undoers.pop()()
+    with together():
+        while _undoers:
+            _undoers.pop()()
 
 
 def _rebind(target: str, old: Callable[..., Any], new: Callable[..., Any], in_all_modules: bool) -> None:
@@ -315,7 +331,22 @@ def _rebind(target: str, old: Callable[..., Any], new: Callable[..., Any], in_al
     module, _, path = target.partition(":")
     class_name = path.rpartition(".")[0]
     is_searched = in_all_modules and not class_name
+    if is_searched and _postponed and isinstance(old, FunctionType):
+        _postponed[-1].append((old, new))
+        is_searched = False
     for owner in list(sys.modules.values()) if is_searched else [resolve_name(f"{module}:{class_name}")]:
         for name, value in getattr(owner, "__dict__", {}).copy().items():
             if value is old:
                 setattr(owner, name, new)
+
+
+def _rebind_in_all_modules(changes: Sequence[_Change]) -> None:
+    """Applies the changes to all modules, with the same result as one after the other."""
+    results: dict[Callable[..., Any], Callable[..., Any]] = {}
+    for old, new in reversed(changes):
+        results[old] = results.get(new, new)
+    for module in list(sys.modules.values()) if changes else []:
+        for name, value in getattr(module, "__dict__", {}).copy().items():
+            # Other values may be unhashable, and `id` would call the audit hooks.
+            if type(value) is FunctionType and value in results:
+                setattr(module, name, results[value])

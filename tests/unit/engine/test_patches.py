@@ -44,6 +44,17 @@ def test_a_patch_applies_once_and_is_undone_wherever_it_was_imported(library, mo
     assert (script.twice, library.double, library.Model.size) == originals
 
 
+def test_layers_that_are_installed_together_all_reach_other_modules(library, monkeypatch):
+    monkeypatch.setitem(sys.modules, "script", script := ModuleType("script"))
+    script.twice = original = library.double
+    with patches.together():
+        for layer in ("inner", "outer"):
+            patches.install("library:double", add_one, layer=layer)
+    assert (script.twice(2), library.double(2)) == (6, 6)
+    patches.undo_all()
+    assert script.twice is library.double is original
+
+
 def test_undoing_keeps_the_wrapper_that_another_tool_has_added(library):
     patches.install("library:double", add_one)
     ours = library.double

@@ -226,9 +226,10 @@ def wrap_calls(
         call = functools.partial(original, *arguments, **keywords)
         return wrapper(name, dist.group.WORLD if group is None else group, call)
 
-    for name in names:
-        if hasattr(dist, name):
-            position = list(inspect.signature(getattr(dist, name)).parameters).index("group")
-            patches.install(
-                f"torch.distributed:{name}", functools.partial(wrapped, name, position), layer=layer
-            )
+    with patches.together():
+        for name in names:
+            if hasattr(dist, name):
+                position = list(inspect.signature(getattr(dist, name)).parameters).index("group")
+                patches.install(
+                    f"torch.distributed:{name}", functools.partial(wrapped, name, position), layer=layer
+                )
