@@ -84,7 +84,7 @@ if [ -x .venv/bin/python ]; then
   PUSHREDUCE_TEST_OTHER_PYTHON=$root/.venv/bin/python part "hosts with two versions of torch" "${pytest[@]}" \
     --noconftest tests/end_to_end/test_joining.py -k two_versions
   PUSHREDUCE_TEST_OTHER_PYTHON=$root/.venv/bin/python part "pushreduce run with the oldest and the pinned versions" \
-    "${pytest[@]}" --noconftest tests/end_to_end/test_run.py -k "killed or stream or second_training or recipe"
+    "${pytest[@]}" --noconftest tests/end_to_end/test_run{,_restarts}.py -k "killed or stream or second_training or recipe"
 fi
 
 python -m pip list --format freeze | grep -E '^(torch|torchvision|lightning|transformers|accelerate|peft|trl|datasets|bitsandbytes)=='
