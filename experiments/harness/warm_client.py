@@ -65,11 +65,11 @@ def _socket_for(folder: str, program: Sequence[str]) -> str | None:
 
 def _inherited_files() -> list[int]:
     """Returns the standard streams and any further descriptors, such as the connection to MPICH's launcher."""
-    if "PMI_FD" in os.environ:
-        # That launcher also leaks the earlier ranks' pipes, which are too many to pass.
-        return [0, 1, 2, int(os.environ["PMI_FD"])]
     # The listing includes its own descriptor, which has been closed since.
     names = [name for name in os.listdir("/proc/self/fd") if os.path.lexists(f"/proc/self/fd/{name}")]
+    if "PMI_FD" in os.environ:
+        # That launcher also leaks the earlier ranks' pipes, which are too many to pass.
+        names = [name for name in names if name in ("0", "1", "2", os.environ["PMI_FD"])]
     return [int(name) for name in names if os.get_inheritable(int(name))]
 
 
