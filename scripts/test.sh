@@ -3,7 +3,7 @@
 #
 #   scripts/test.sh             runs the linters and every test that is not marked `slow`
 #   scripts/test.sh --all       adds the slow tests, more numbers of ranks, the second MPI and the soak test
-#                               It skips the parts that have passed with the same files and environment.
+#                               It skips what has passed with the same files and environment.
 #   scripts/test.sh --all AREA...   runs only these areas of tests/areas.py, such as run, ddp, ssh, join or mpi
 #   scripts/test.sh --fast      runs only the linters, and the unit, simulated and two-rank tests that are not slow
 #   scripts/test.sh --mpi all   builds mpich, openmpi and the system's MPI if there is one, each in its own environment, runs
@@ -51,30 +51,6 @@ esac
 venv=${PUSHREDUCE_TEST_ENVIRONMENT:-.venv}
 [ -n "${PUSHREDUCE_TEST_ENVIRONMENT-}" ] || scripts/setup.sh
 enter_environment "$root/$venv"
-if [ "$extent" = all ]; then
-  names=$(python tests/areas.py names "${areas[@]}")
-  mapfile -t areas <<<"$names"
-  # Further options of pytest can leave out tests, so a part that passes with them proves nothing.
-  may_skip=yes
-  [ -z "${PYTEST_ADDOPTS-}" ] || may_skip=no
-  mkdir -p runs/tests/passed runs/tests/durations
-  # The time limit is for tests that hang, and a slow test may get only a part of a core.
-  export PYTEST_ADDOPTS="--timeout 900 --durations 20 ${PYTEST_ADDOPTS-}"
-else
-  export PYTEST_ADDOPTS="-m 'not slow' ${PYTEST_ADDOPTS-}"
-fi
-# nproc would report OMP_NUM_THREADS. A worker and its ranks need up to 3 GiB of memory.
-num_workers=$(env -u OMP_NUM_THREADS nproc)
-max_workers=$(awk '/^MemAvailable/ { n = int($2 / 3 / 1024 / 1024); print (n < 2 ? 2 : n > 16 ? 16 : n) }' /proc/meminfo)
-# The hosts of a job spend much of their time waiting for each other, so tests of commands get half as many again.
-num_command_workers=$((num_workers * 3 / 2))
-num_workers=${PUSHREDUCE_TEST_WORKERS:-$((num_workers < max_workers ? num_workers : max_workers))}
-num_command_workers=${PUSHREDUCE_TEST_WORKERS:-$((num_command_workers < max_workers ? num_command_workers : max_workers))}
-# Prints how long all cores together have been busy since the machine started. The shell's `times` would miss the ranks
-# that are not its descendants. The fields are user, nice, system, irq and softirq.
-machine_cpu_seconds() { awk -v ticks="$(getconf CLK_TCK)" '$1 == "cpu" { printf "%d", ($2 + $3 + $4 + $7 + $8) / ticks }' /proc/stat; }
-SECONDS=0
-cpu_seconds_at_start=$(machine_cpu_seconds)
 logs=$(mktemp -d)
 background=
 # shellcheck disable=SC2317
@@ -87,6 +63,35 @@ clean_up() {
   fi
 }
 trap clean_up EXIT
+if [ "$extent" = all ]; then
+  names=$(python tests/areas.py names "${areas[@]}")
+  mapfile -t areas <<<"$names"
+  mkdir -p runs/tests/passed runs/tests/durations
+  # This file has a line for each test file and each part on real ranks that has passed with this fingerprint.
+  # Further options of pytest can leave out tests, so what passes with them proves nothing, and is forgotten.
+  passed=$logs/passed
+  if [ -z "${PYTEST_ADDOPTS-}" ] && fingerprint=$(python tests/fingerprint.py); then
+    passed=runs/tests/passed/$fingerprint
+  fi
+  touch "$passed"
+  # The time limit is for tests that hang, and a slow test may get only a part of a core.
+  export PYTEST_ADDOPTS="--timeout 900 --durations 20 ${PYTEST_ADDOPTS-}"
+else
+  export PYTEST_ADDOPTS="-m 'not slow' ${PYTEST_ADDOPTS-}"
+fi
+# nproc would report OMP_NUM_THREADS. A worker and its ranks need up to 3 GiB of memory.
+num_cores=$(env -u OMP_NUM_THREADS nproc)
+max_workers=$(awk '/^MemAvailable/ { n = int($2 / 3 / 1024 / 1024); print (n < 2 ? 2 : n > 16 ? 16 : n) }' /proc/meminfo)
+# limited_workers NUMBER: prints that number of workers as far as memory allows, unless the user has chosen one.
+limited_workers() { echo "${PUSHREDUCE_TEST_WORKERS:-$(($1 < max_workers ? $1 : max_workers))}"; }
+num_workers=$(limited_workers "$num_cores")
+# The hosts of a job spend much of their time waiting for each other, so tests of commands get half as many again.
+num_command_workers=$(limited_workers $((num_cores * 3 / 2)))
+# Prints how long all cores together have been busy since the machine started. The shell's `times` would miss the ranks
+# that are not its descendants. The fields are user, nice, system, irq and softirq.
+machine_cpu_seconds() { awk -v ticks="$(getconf CLK_TCK)" '$1 == "cpu" { printf "%d", ($2 + $3 + $4 + $7 + $8) / ticks }' /proc/stat; }
+SECONDS=0
+cpu_seconds_at_start=$(machine_cpu_seconds)
 # All parts share one server of warm starts, which ends when this script closes the pipe.
 export WARM_START_FOLDER=$logs/warm
 mkdir "$WARM_START_FOLDER"
@@ -111,23 +116,16 @@ part() {
 }
 skip() { echo "skipped  $1: $2" >>"$summary"; }
 
-# part_once NAME COMMAND...: works like `part`, unless the command has passed with the same files and environment.
+skip_as_passed() { skip "$1" "it has passed with the same files and environment"; }
+
+# part_once NAME COMMAND...: works like `part`, unless that part has passed before.
 part_once() {
-  local before record
-  if [ "$may_skip" = no ] || ! before=$(python tests/fingerprint.py "${@:2}"); then
-    part "$@"
-    return
-  fi
-  record=runs/tests/passed/${before% *}
-  if [ -e "$record" ]; then
-    skip "$1" "it passed with the same files and environment on $(cat "$record")"
+  if grep -qxF "$1" "$passed"; then
+    skip_as_passed "$1"
     return
   fi
   part "$@"
-  # If a file has been written meanwhile, the tests may have seen either version.
-  if [ "$has_passed" = yes ] && [ "$(python tests/fingerprint.py "${@:2}")" = "$before" ]; then
-    date -u +%FT%TZ >"$record"
-  fi
+  [ "$has_passed" = no ] || echo "$1" >>"$passed"
 }
 
 # start_in_background COMMAND...: starts the command and holds back its output until wait_for_background is called.
@@ -224,7 +222,7 @@ short_parts_that_compute() {
 short_parts_that_wait() {
   part "parallel tests, 2 ranks" yielding on_ranks 2 tests/parallel --cluster real
   [ "$extent" != fast ] || return 0
-  part "parallel tests, 2 ranks, torch.distributed" on_torch_ranks 2 tests/parallel --cluster real --default-settings
+  part "parallel tests, 2 ranks, torch.distributed" on_torch_ranks 2 tests/parallel --cluster real
   part "mailbox tests, 2 ranks" yielding on_ranks 2 tests/mailbox
   if [ -n "$(why_no_hosts)" ]; then
     skip "multi-host tests" "$(why_no_hosts)"
@@ -235,42 +233,49 @@ short_parts_that_wait() {
 
 is_chosen() { [[ " ${areas[*]} " == *" $1 "* ]]; }
 
-# in_each_area KIND NAME COMMAND...: runs a command of pytest on each chosen area's test files of this kind.
-in_each_area() {
-  local kind=$1 name=$2 area listed files
+# part_of_files KIND NAME COMMAND...: gives a command of pytest the chosen areas' test files of this kind, except those
+# that have passed before. One call serves all areas, because each would import the libraries again in every worker, and
+# leave workers idle at its end.
+part_of_files() {
+  local kind=$1 name=$2 area chosen files
   shift 2
-  for area in "${areas[@]}"; do
-    listed=$(python tests/areas.py files "$area" "$kind")
-    [ -n "$listed" ] || continue
-    mapfile -t files <<<"$listed"
-    if [ "$kind" = multi_host ] && [ -n "$(why_no_hosts)" ]; then
-      skip "$area: $name" "$(why_no_hosts)"
-    else
-      part_once "$area: $name" "$@" "--file-durations=runs/tests/durations/$area-$kind.txt" "${files[@]}"
-    fi
-  done
+  chosen=$(for area in "${areas[@]}"; do python tests/areas.py files "$area" "$kind" || exit; done)
+  [ -n "$chosen" ] || return 0
+  mapfile -t files < <(grep -vxF -f "$passed" <<<"$chosen")
+  if [ "${#files[@]}" = 0 ]; then
+    skip_as_passed "$name"
+  elif [ "$kind" = multi_host ] && [ -n "$(why_no_hosts)" ]; then
+    skip "$name" "$(why_no_hosts)"
+  else
+    part "$name" "$@" --continue-on-collection-errors "--passed-files=$passed" \
+      "--file-durations=runs/tests/durations/$kind.txt" "${files[@]}"
+    # pytest notes each file as it passes, but not one in which it has found no test to run.
+    [ "$has_passed" = no ] || printf '%s\n' "${files[@]}" >>"$passed"
+  fi
 }
 
 # shellcheck disable=SC2317
 all_parts_that_compute() {
-  # The shorter parts come first, so that their failures show early.
-  in_each_area in_process "unit and simulated tests" on_cores "$num_workers" --dist worksteal --hypothesis-profile all
-  # The tests of one file stay in one process, because several of them look at the same runs.
-  in_each_area commands "tests of commands" yielding on_cores "$num_command_workers" --dist loadfile
+  # The shorter part comes first, so that its failures show early.
+  part_of_files in_process "unit and simulated tests" on_cores "$num_workers" --dist worksteal --hypothesis-profile all
+  # The tests of one file stay in one process, because several of them look at the same runs. The areas with the longest
+  # files come first, so the workers end at about the same time.
+  part_of_files commands "tests of commands" yielding on_cores "$num_command_workers" --dist loadfile --no-loadscope-reorder
 }
 
 all_parts_that_wait() {
+  local on_transport=(tests/parallel --cluster real --transport)
   if is_chosen ranks; then
-    # Each backend has one full pass. Further numbers of ranks repeat only what depends most on the transport.
-    local central=(--default-settings -k "test_communicator or test_every_algorithm or equals or oracle or real")
-    part_once "ranks: parallel tests, 2 ranks" yielding on_ranks 2 tests/parallel --cluster real
-    part_once "ranks: central parallel tests, 4 ranks" yielding on_ranks 4 tests/parallel --cluster real "${central[@]}"
-    part_once "ranks: central parallel tests, 1 rank" on_ranks 1 tests/parallel --cluster real "${central[@]}"
+    # Each backend has one pass over all tests. Further numbers of ranks repeat only what depends most on that number.
+    local on_four="test_communicator or test_every_algorithm or test_hosts_as_workers or test_locked_vectors or real_ranks"
+    part_once "ranks: parallel tests, 2 ranks" yielding on_ranks 2 "${on_transport[@]}"
+    part_once "ranks: central parallel tests, 4 ranks" yielding on_ranks 4 "${on_transport[@]}" -k "$on_four"
+    part_once "ranks: central parallel tests, 1 rank" on_ranks 1 "${on_transport[@]}" -k "test_communicator or equals or real"
   fi
   if is_chosen torch; then
-    part_once "torch: parallel tests, 3 ranks" on_torch_ranks 3 tests/parallel --cluster real --default-settings
+    part_once "torch: parallel tests, 3 ranks" on_torch_ranks 3 "${on_transport[@]}"
   fi
-  in_each_area multi_host "multi-host tests" yielding python -m pytest --instafail
+  part_of_files multi_host "multi-host tests" yielding python -m pytest --instafail
   is_chosen mpi || return 0
   part_once "mpi: mailbox tests, 4 ranks" yielding on_ranks 4 tests/mailbox
   # The other MPI gets a separate environment without torch and Horovod. With --mpi all, that is unnecessary.
@@ -292,7 +297,7 @@ parts_with_eight_ranks() {
     part_once "ranks: SGP against its oracle, 8 ranks" yielding on_ranks 8 tests/parallel/test_every_algorithm.py --cluster real \
       -k "equals and (sgp-0 or sgp-1 or ring or sgp-tau) and not (patience or num_peers or biased)"
   fi
-  in_each_area soak "soak test" yielding python -m pytest
+  part_of_files soak "soak test" yielding python -m pytest
 }
 
 # The linters belong to no area.

@@ -1,17 +1,17 @@
 """Settings for all tests: a private cache of tokens, SIGINT, cheap garbage collection, and the mark `slow_except`.
 
-It also adds the option `--file-durations` and the fixture `warm_workers`.
+It also adds the options `--file-durations` and `--passed-files`, and the fixture `warm_workers`.
 """
 
 import gc
 import os
 import signal
 import tempfile
-from collections import Counter
 from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
+from file_records import FileDurations, PassedFiles
 
 from experiments.harness import warm_start
 
@@ -37,21 +37,19 @@ def warm_workers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
-        "--file-durations", type=Path, metavar="PATH", help="write each test file's seconds there"
+        "--file-durations", type=Path, metavar="PATH", help="keep each test file's latest seconds there"
     )
+    parser.addoption("--passed-files", type=Path, metavar="PATH", help="append each test file that passes")
 
 
-def pytest_terminal_summary(terminalreporter, config: pytest.Config) -> None:
-    """Writes how long each file's tests have taken, with their fixtures and the processes that they waited for."""
-    path = config.getoption("--file-durations")
-    if path is None:
+def pytest_configure(config: pytest.Config) -> None:
+    if hasattr(
+        config, "workerinput"
+    ):  # The process that directs the workers gets the reports of all of them.
         return
-    seconds = Counter[str]()
-    for reports in terminalreporter.stats.values():
-        for report in reports:
-            if isinstance(report, pytest.TestReport):
-                seconds[report.fspath] += report.duration
-    path.write_text("".join(f"{total:7.1f} {file}\n" for file, total in seconds.most_common()))
+    for option, recorder in (("--file-durations", FileDurations), ("--passed-files", PassedFiles)):
+        if path := config.getoption(option):
+            config.pluginmanager.register(recorder(path.resolve()))
 
 
 def pytest_collection_finish() -> None:

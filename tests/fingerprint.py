@@ -1,10 +1,8 @@
-"""Prints two digests, by which `scripts/test.sh --all` knows whether a command of tests has to run again.
+"""Prints a digest, by which `scripts/test.sh --all` knows whether tests that have passed have to run again.
 
-    python tests/fingerprint.py COMMAND ...
-
-The first covers the command, the checkout's files whether they are committed or not, and the environment. The second
-covers the times at which the files were last written, so it also shows an edit that has been undone. The exit code is 1
-if the digests would not cover the code under test.
+It covers the checkout's files whether they are committed or not, and the environment. It also covers the times at which
+the files were last written, because tests may have seen an edit that has been undone since. The exit code is 1 if the
+digest would not cover the code under test.
 """
 
 from __future__ import annotations
@@ -47,19 +45,15 @@ def facts_of_environment() -> Iterator[object]:
         yield sorted(os.listdir(folder)) if os.access(folder, os.R_OK) and os.path.isdir(folder) else None
 
 
-def digest(value: object) -> str:
-    return hashlib.sha256(ascii(value).encode()).hexdigest()
-
-
-def main(command: list[str]) -> None:
+def main() -> None:
     package = find_spec("pushreduce")
     if package is None or Path(package.origin).resolve().parent != ROOT / "src" / "pushreduce":
         sys.exit("No part is skipped, because Python does not import pushreduce from this checkout.")
     files = files_of_checkout()
     times = [path.stat().st_ctime_ns for path in files]
     contents = [(path, path.stat().st_mode, hashlib.sha256(path.read_bytes()).digest()) for path in files]
-    print(digest([command, contents, *facts_of_environment()]), digest(times))
+    print(hashlib.sha256(ascii([contents, times, *facts_of_environment()]).encode()).hexdigest())
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    main()

@@ -8,9 +8,13 @@ A test requests the `ranks` fixture and calls `ranks.run(body)`. That runs `body
 every rank the list of all results in rank order.
 
 Tests that apply to every algorithm run with its default settings on real ranks and on 1, 3 and 4 simulated ones.
-`scripts/test.sh --all` has two real ranks. They run with `variants.EXTRA_SETTINGS` on 3 simulated ranks, and on real
-ranks unless `--default-settings` is given. Comparisons, which have "equals" in their names, run with all settings on
-all clusters.
+They run with `variants.EXTRA_SETTINGS` on 3 simulated ranks, and on real ranks. Comparisons, which have "equals" in
+their names, run with all settings on all clusters. Outside `TRANSPORT_FILES`, the cases of a test then share the
+simulated clusters other than that of 3 ranks, so that each case and each cluster occurs, but not each pair.
+
+`scripts/test.sh --all` gives real ranks the option `--transport`, which keeps what depends on the transport: every
+algorithm against its oracle in all settings, `TRANSPORT_FILES` and the tests that are marked `real` in the default
+settings, and one case of every other test.
 
 The short run simulates 1 and 3 ranks. It has all settings in the comparisons of `CENTRAL_FILES`, on one of these
 sizes, and elsewhere the default ones and those of `variants.ONE_PER_FAMILY`. Outside those comparisons, a test with
@@ -23,7 +27,8 @@ A test that neither requests `ranks` nor is marked `real` does not need a launch
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -38,8 +43,20 @@ from pushreduce.communication.simulated.communicator import SimulatedCluster
 SIMULATED_SIZES = (1, 2, 3, 4)
 SIZES_OF_SHORT_RUN = (1, 3)
 SIZES_FOR_DEFAULT_SETTINGS = (1, 3, 4)
-SIZE_FOR_FURTHER_SETTINGS = 3
+SIZE_FOR_ALL_CASES = 3
 CENTRAL_FILES = ("test_communicator.py", "test_every_algorithm.py")
+TRANSPORT_FILES = (
+    *CENTRAL_FILES,
+    "test_bytes_on_wire.py",
+    "test_compressed_average.py",
+    "test_hosts_as_workers.py",
+    "test_locked_vectors.py",
+    "test_multiple_algorithms.py",
+    "test_random_delays.py",
+    "test_sgp_authors.py",
+    "test_sync_points.py",
+)
+"""The files whose cases differ in what the ranks send to each other, or in when they wait."""
 ON_REAL_RANKS = (
     "test_equals_its_oracle",
     "test_a_request_to_stop_reaches_all_ranks",
@@ -51,7 +68,7 @@ _connected = []  # the communicator of a real job
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--cluster", choices=["simulated", "real"], default="simulated")
-    parser.addoption("--default-settings", action="store_true", help="use only the default settings")
+    parser.addoption("--transport", action="store_true", help="leave out repetitions on real ranks")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -87,7 +104,7 @@ def pytest_itemcollected(item: pytest.Function) -> None:
 
 def _is_in_short_run(item: pytest.Function) -> bool:
     ranks = item.callspec.params.get("ranks")
-    is_central, is_default = item.path.name in CENTRAL_FILES, not item.get_closest_marker("further_settings")
+    is_central, is_default = item.path.name in CENTRAL_FILES, not _is_further(item)
     if ranks is not None and ranks.real:
         is_needed = item.path.name == "test_communicator.py" or item.originalname in ON_REAL_RANKS
         is_repeated = item.callspec.params.get("worker") == "host" and "lasgd" not in item.callspec.id
@@ -101,38 +118,86 @@ def _is_in_short_run(item: pytest.Function) -> bool:
     return is_default or any(trial in item.callspec.id for trial in ONE_PER_FAMILY)
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    of_every_algorithm = {item.function for item in items if item.get_closest_marker("further_settings")}  # type: ignore[attr-defined]
-    elsewhere = [item for item in items if _is_for_another_cluster(config, item, of_every_algorithm)]
-    config.hook.pytest_deselected(items=elsewhere)
-    not_here = set(elsewhere)
-    items[:] = [item for item in items if item not in not_here]
-    if config.getoption("--cluster") == "simulated":
-        for item in items:
-            if item.get_closest_marker("real"):
-                item.add_marker(pytest.mark.skip(reason="needs real ranks: mpirun ... --cluster real"))
-
-
-def _is_for_another_cluster(
-    config: pytest.Config, item: pytest.Item, of_every_algorithm: set[Callable]
-) -> bool:
-    """Returns whether a test is meant for a different cluster than the current one."""
-    needs_cluster = "ranks" in item.fixturenames or item.get_closest_marker("real")  # type: ignore[attr-defined]
-    if not needs_cluster and config.getoption("--cluster") == "real":
-        return True  # Every rank would only repeat what plain pytest has checked.
-    if item.function not in of_every_algorithm or "equals" in item.name:  # type: ignore[attr-defined]
-        return False
-    is_default = not item.get_closest_marker("further_settings")
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
     if config.getoption("--cluster") == "real":
-        return not is_default and config.getoption("--default-settings")
-    ranks = item.callspec.params.get("ranks")  # type: ignore[attr-defined]
-    if ranks is None:
-        return False
-    return (
-        ranks.size not in SIZES_FOR_DEFAULT_SETTINGS
-        if is_default
-        else ranks.size != SIZE_FOR_FURTHER_SETTINGS
-    )
+        # Without a cluster, every rank would only repeat what plain pytest has checked.
+        _deselect(config, items, {item for item in items if not _needs_cluster(item)})
+        if config.getoption("--transport"):
+            _deselect(config, items, set(_repetitions_on_real_ranks(items)))
+        return
+    on_clusters = [item for item in items if _simulated_size(item)]
+    _deselect(config, items, set(_sizes_without_these_settings(on_clusters)))
+    on_clusters = [item for item in items if _simulated_size(item)]
+    _deselect(config, items, set(_repetitions_on_other_sizes(on_clusters)))
+    for item in items:
+        if item.get_closest_marker("real"):
+            item.add_marker(pytest.mark.skip(reason="needs real ranks: mpirun ... --cluster real"))
+
+
+def _deselect(config: pytest.Config, items: list[pytest.Function], unwanted: set[pytest.Function]) -> None:
+    config.hook.pytest_deselected(items=list(unwanted))
+    items[:] = [item for item in items if item not in unwanted]
+
+
+def _needs_cluster(item: pytest.Function) -> bool:
+    return "ranks" in item.fixturenames or item.get_closest_marker("real") is not None
+
+
+def _simulated_size(item: pytest.Function) -> int | None:
+    """Returns the number of ranks of a case of this folder, or None. Other folders have a fixture `ranks` too."""
+    ranks = item.callspec.params.get("ranks") if hasattr(item, "callspec") else None
+    return ranks.size if isinstance(ranks, Ranks) else None
+
+
+def _is_further(item: pytest.Function) -> bool:
+    return item.get_closest_marker("further_settings") is not None
+
+
+def _grouped(
+    items: list[pytest.Function], key: Callable[[pytest.Function], object] = lambda item: item.function
+) -> list[list[pytest.Function]]:
+    """Returns the cases of each test, or of each value of `key`, in their order."""
+    groups = defaultdict(list)
+    for item in items:
+        groups[key(item)].append(item)
+    return list(groups.values())
+
+
+def _sizes_without_these_settings(items: list[pytest.Function]) -> Iterator[pytest.Function]:
+    """Yields the cases in which a test of every algorithm has settings that are meant for other simulated sizes."""
+    for cases in _grouped(items):
+        if any(map(_is_further, cases)) and "equals" not in cases[0].originalname:
+            for case in cases:
+                sizes = (SIZE_FOR_ALL_CASES,) if _is_further(case) else SIZES_FOR_DEFAULT_SETTINGS
+                if _simulated_size(case) not in sizes:
+                    yield case
+
+
+def _repetitions_on_other_sizes(items: list[pytest.Function]) -> Iterator[pytest.Function]:
+    """Deals each test's cases out to its further simulated sizes, and yields those that a size does not get."""
+    on_other_sizes = [
+        item
+        for item in items
+        if item.path.name not in TRANSPORT_FILES and _simulated_size(item) != SIZE_FOR_ALL_CASES
+    ]
+    for of_test in _grouped(on_other_sizes):
+        by_size = _grouped(of_test, _simulated_size)
+        for turn, cases in enumerate(by_size):
+            num_turns = min(len(by_size), len(cases))
+            yield from (case for number, case in enumerate(cases) if (number - turn) % num_turns)
+
+
+def _repetitions_on_real_ranks(items: list[pytest.Function]) -> Iterator[pytest.Function]:
+    """Yields the cases that `--transport` leaves out. Which case of a test stays depends on the number of ranks."""
+    for cases in _grouped(items):
+        first = cases[0]
+        if first.path.name in CENTRAL_FILES and first.originalname == "test_equals_its_oracle":
+            continue
+        kept = [case for case in cases if not _is_further(case)] or cases
+        if first.path.name not in TRANSPORT_FILES:
+            one = kept[_connected[0].size % len(kept)]
+            kept = [case for case in kept if case is one or case.get_closest_marker("real")]
+        yield from set(cases) - set(kept)
 
 
 @pytest.hookimpl(trylast=True)

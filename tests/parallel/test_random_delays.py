@@ -17,7 +17,12 @@ from pushreduce.communication.simulated.communicator import SimulatedCluster
 AT_RANDOM = [
     *(pytest.param(each.values[0], 0, id=each.id, marks=each.marks) for each in trials(but=tuple(VARIANTS))),
     *(
-        pytest.param((algorithms.spec(name), settings), seed, id=f"{name}-form{number}-{seed}")
+        pytest.param(
+            (algorithms.spec(name), settings),
+            seed,
+            id=f"{name}-form{number}-{seed}",
+            marks=[pytest.mark.further_settings] if seed else [],
+        )
         for name, forms in VARIANTS.items()
         for number, settings in enumerate(forms)
         for seed in range(3)

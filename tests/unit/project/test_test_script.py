@@ -148,5 +148,19 @@ def test_the_short_run_is_never_skipped(checkout: Checkout) -> None:
     assert sorted(checkout.tested()) == sorted(first)
 
 
+@pytest.mark.slow
+def test_a_run_continues_with_the_files_that_have_not_passed(checkout: Checkout) -> None:
+    checkout.write(other := "tests/unit/cluster/test_ssh_other.py", "")
+    passing_one = (
+        f'for word; do case $word in --passed-files=*) echo {SSH_TEST} >>"${{word#*=}}";; esac; done'
+    )
+    assert checkout.tested("--all", "ssh", exit_code=1, DURING_TESTS=f"{passing_one}; exit 1") == [
+        SSH_TEST,
+        other,
+    ]
+    assert checkout.tested("--all", "ssh") == [other]
+    assert checkout.tested("--all", "ssh") == []
+
+
 def test_an_unknown_area_is_refused(checkout: Checkout) -> None:
     assert checkout.tested("--all", "ssh", "shh", exit_code=2) == []
