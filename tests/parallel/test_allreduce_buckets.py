@@ -219,7 +219,7 @@ def build(communicator, model, compression, **more):
     return build_algorithm("allreduce", model, optimizer, communicator, settings, seed=3, **more)
 
 
-@pytest.mark.slow_except("bfloat16-False", "4bit-True", "topk:0.1-False", "lowrank:2-True")
+@pytest.mark.slow_except("4bit-True", "bfloat16-False")
 @pytest.mark.parametrize("drop_in", [False, True])
 @pytest.mark.parametrize("compression", FORMATS)
 def test_a_compressed_run_equals_the_oracle(compression, drop_in):

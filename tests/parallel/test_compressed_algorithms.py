@@ -108,7 +108,7 @@ def test_equals_its_oracle(name, options):
     compare_with_oracle(SimulatedCluster(3), name, options)
 
 
-@pytest.mark.slow_except("n3-*lasgd*", "n3-*whitened*", "n3-*pipesgd*")
+@pytest.mark.slow_except("n3-*lasgd*", "n3-*whitened*")
 @pytest.mark.parametrize(
     "candidate", [each for family in CHOICES.values() for each in family], ids=lambda each: each.options
 )
@@ -134,9 +134,7 @@ def compare_with_oracle(cluster, name, options):
     assert np.ptp(finals, axis=0).max() < 1e-14
 
 
-@pytest.mark.slow_except(
-    "allreduce-*2bit*", "lasgd-*lowrank*", "localsgd-*topk*", "localsgd-*isoloco*", "pipesgd-*'2bit'*"
-)
+@pytest.mark.slow_except("allreduce-*'2bit'*", "lasgd-*lowrank*", "localsgd-*2bit:hadamard*")
 @each_case
 def test_a_resumed_run_is_bitwise_equal(name, options):
     def body(communicator):

@@ -178,7 +178,7 @@ class ScheduleFree(torch.optim.Optimizer):
             parameter.copy_((x.lerp(z, 1 / group["count"]) + z) / 2)
 
 
-@pytest.mark.slow_except("lasgd-*", "sgd-0-*")
+@pytest.mark.slow_except("lasgd-2")
 @every_size
 @every_setting
 @pytest.mark.filterwarnings("error:.*inside consensus")
@@ -207,6 +207,7 @@ def test_a_schedule_free_optimizer_may_switch_on_either_side_of_the_block(settin
         torch.testing.assert_close(by_rank[0], results[0][0], rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow_except("optimizer")
 @pytest.mark.parametrize("reloaded", ["model", "optimizer"])
 def test_delayed_updates_survive_a_reload_after_every_step(reloaded):
     def body(communicator, reloads):

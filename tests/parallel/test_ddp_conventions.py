@@ -26,6 +26,7 @@ def with_expert(rank):
     return model
 
 
+@pytest.mark.slow_except("sgd-0", "allreduce")
 @with_settings()
 def test_rank_local_parameters_take_exactly_their_own_updates(settings):
     def body(communicator):

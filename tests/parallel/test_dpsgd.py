@@ -45,6 +45,7 @@ def test_a_restored_run_has_nothing_left_to_drain(ranks, settings):
         assert np.array_equal(finished, restored)
 
 
+@pytest.mark.slow
 def test_only_d2_reaches_the_optimum_on_non_iid_data(ranks):
     """With f_i(x) = (x - i)^2 / 2 and a constant learning rate, D-PSGD ends at a different point on each worker."""
     if ranks.real:

@@ -63,6 +63,7 @@ def test_a_drain_without_steps_sends_no_weights_but_agrees_on_a_stop(ranks, name
     ranks.run(body)
 
 
+@pytest.mark.slow_except("*0-9-whitened", "*2-11-not whitened")
 @pytest.mark.parametrize("candidate", [WHITENED, NOT_WHITENED], ids=["whitened", "not whitened"])
 @pytest.mark.parametrize(("steps_by_rank", "num_rounds"), [((6, 6), 9), ((6, 8), 11), ((8, 0), 11)])
 def test_a_drain_of_auto_s_rule_sends_the_last_step_of_each_fragment_once(
@@ -140,6 +141,7 @@ def test_lasgd_resumes_without_losing_its_residual(saved_with, resumed_with):
     np.testing.assert_allclose(resumed, np.mean(totals, axis=0), atol=1e-12)
 
 
+@pytest.mark.slow_except("2bit:hadamard")
 @pytest.mark.parametrize("compression", ["2bit:hadamard", "topk:0.03", "lowrank:2"])
 def test_a_layer_that_is_frozen_after_a_drain_of_lasgd_keeps_its_bits(compression):
     def body(communicator):

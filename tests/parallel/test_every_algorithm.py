@@ -19,6 +19,7 @@ from pushreduce import algorithms
 from pushreduce.algorithms.oracles import global_view
 
 
+@pytest.mark.slow_except("*-[0-9]", "*=4bit*", "*sparseloco*", "*graph=random-tau=2", "*patience_seconds=0.0")
 @pytest.mark.parametrize("trial", [*trials(with_oracle=True), *schedules()])
 def test_equals_its_oracle(ranks, trial: Trial) -> None:
     """The ranks run at different speeds and take different numbers of steps."""

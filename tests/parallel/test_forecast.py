@@ -109,6 +109,7 @@ def gradient_of(rank, number, x):
     return x - np.random.default_rng([rank, number]).standard_normal(len(x))
 
 
+@pytest.mark.slow_except("4bit:hadamard", "none")
 @pytest.mark.parametrize("compression", ["none", "4bit:hadamard", "3bit:hadamard", "1bit:hadamard"])
 def test_unequal_parts_and_drains_match_the_oracle(compression):
     settings = PipeSGDSettings(forecast=True, compression=compression)
@@ -241,6 +242,7 @@ def test_an_action_between_steps_leaves_no_forecast_in_the_other_weights(action)
     assert SimulatedCluster(2).run(body) == [[8.0, 1.0 if action == "load" else 8.0]] * 2
 
 
+@pytest.mark.slow
 def test_an_idle_rank_returns_its_residual():
     def body(ranks):
         model = new_model()

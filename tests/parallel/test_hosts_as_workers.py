@@ -69,7 +69,7 @@ def train(algorithm: Algorithm, steps: range) -> None:
             algorithm.step(num_samples(rank))
 
 
-@pytest.mark.slow_except("*memory-*", "*devices-*lasgd-0", "*devices-*localsgd-3")
+@pytest.mark.slow_except("*memory-*lasgd-0", "*memory-*sgp-1", "*memory-*adpsgd-0", "*devices-*localsgd-3")
 @pytest.mark.parametrize("trial", trials(among_hosts=True, with_oracle=True))
 def test_equals_the_oracle(ranks, trial, exchange):
     """The ranks take different numbers of steps and samples."""

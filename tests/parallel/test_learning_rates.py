@@ -35,7 +35,7 @@ def warnings_of(ranks, caplog, trial, rate_of_step):
     return [record.getMessage() for record in caplog.records if "learning rate" in record.getMessage()]
 
 
-@pytest.mark.slow_except("*-allreduce-0", "*-lasgd-0", "*-pipesgd-0")
+@pytest.mark.slow_except("*-lasgd-0")
 @pytest.mark.parametrize("trial", slow_except(trials(), *ONE_PER_FAMILY))
 def test_a_persistently_different_learning_rate_is_reported_once_on_its_rank(ranks, trial, caplog):
     bad_rank = ranks.size - 1

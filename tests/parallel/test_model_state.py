@@ -29,6 +29,7 @@ class _Tied(nn.Module):
         return self.out(torch.tanh(self.embed(x)) + self.frozen)
 
 
+@pytest.mark.slow_except("*bfloat16-AllReduceSGD", "*float32-LASGD")
 @pytest.mark.parametrize("algorithm_class", ALGORITHMS)
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16], ids=str)
 def test_tied_frozen_and_narrow_parameters(ranks, algorithm_class, dtype):

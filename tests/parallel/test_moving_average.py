@@ -29,7 +29,7 @@ def average_over_time(seen: Seen) -> np.ndarray:
     return total / sum_of_weights
 
 
-@pytest.mark.slow_except("*-process", "*-lasgd-0-host")
+@pytest.mark.slow_except("*-allreduce-0-process", "*-sgp-0-process", "*-lasgd-0-host")
 @pytest.mark.parametrize(("trial", "worker"), [each for each in with_hosts() if not each.marks])
 def test_equals_the_mean_of_the_workers_averages_over_samples(ranks, trial: Trial, worker: str) -> None:
     """The ranks run at different speeds and take different numbers of steps, and the hosts differ in size."""
@@ -80,6 +80,7 @@ def test_running_statistics_are_averaged_with_the_weights(ranks) -> None:
         np.testing.assert_allclose(averaged, expected, rtol=1e-5, atol=1e-7)
 
 
+@pytest.mark.slow_except("n1")
 def test_running_statistics_in_bfloat16_follow_small_changes(ranks) -> None:
     """Each update adds a thousandth of the new value, which would be lost if the average were stored in bfloat16."""
 

@@ -70,7 +70,7 @@ def train(communicator, combination, num_rounds, num_left_out=0):
     return ends, consensus, [algorithm.progress.samples for algorithm in members]
 
 
-@pytest.mark.slow_except("*-allreduce-0", "*-sgp-1", "*-adpsgd-0", "*-localsgd-3")
+@pytest.mark.slow_except("*-sgp-1", "*-localsgd-3")
 @COMBINATIONS
 def test_each_trains_as_if_it_were_alone(ranks, combination):
     together = ranks.run(lambda c: train(c, combination, [6]))
@@ -91,7 +91,7 @@ def test_each_trains_as_if_it_were_alone(ranks, combination):
             np.testing.assert_allclose(ends[index], end, rtol=1e-13, atol=1e-13)
 
 
-@pytest.mark.slow_except("*-one-of-each")
+@pytest.mark.slow
 @COMBINATIONS
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
 def test_ranks_that_take_different_numbers_of_steps_end_together(ranks, combination, seed):

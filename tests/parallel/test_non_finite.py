@@ -74,6 +74,7 @@ def test_under_other_algorithms_the_rank_fails_before_it_sends(trial, size):
         assert rank == size - 1 or np.isfinite(least_squares.vector(model)).all()
 
 
+@pytest.mark.slow_except("*-allreduce-0", "*-lasgd-0", "*-sgp-1")
 @pytest.mark.parametrize("trial", trials())
 def test_a_non_finite_step_can_be_skipped(ranks, trial):
     """Algorithms that average gradients skip the update on all ranks. The others skip it only on the affected rank."""

@@ -51,7 +51,7 @@ def train(model, optimizer, rank: int, steps: range) -> None:
         optimizer.step()
 
 
-@pytest.mark.slow_except("*-allreduce-0", "*-lasgd-0", "*-localsgd-3", "*-pipesgd-0")
+@pytest.mark.slow_except("*-lasgd-0")
 @whose_result_no_timing_changes
 def test_step_equals_the_algorithms_step(ranks, name, settings):
     def body(communicator):
@@ -81,6 +81,7 @@ def test_step_equals_the_algorithms_step(ranks, name, settings):
             assert np.array_equal(ours, least_squares.train_plainly(20, **SGD))
 
 
+@pytest.mark.slow_except("n1")
 def test_every_torch_scheduler_changes_the_learning_rate_of_the_update(ranks):
     def body(communicator):
         lowest = []
@@ -154,7 +155,7 @@ def test_a_mean_after_unequal_steps_drains_the_algorithm(ranks):
     assert ranks.run(body) == [[middle, [[middle, 1.0]]] * 6 + [1.0]] * ranks.size
 
 
-@pytest.mark.slow_except("*-True-*", "*-False-allreduce-0", "*-False-lasgd-0")
+@pytest.mark.slow_except("*-True-allreduce-0", "*-False-lasgd-0")
 @every_algorithm
 @pytest.mark.parametrize("is_unscaled_before", [False, True])
 def test_a_step_that_grad_scaler_skips_keeps_the_ranks_in_sync(ranks, name, settings, is_unscaled_before):
@@ -308,14 +309,7 @@ def test_closures_hooks_and_counting(ranks):
         assert samples == (1 + 7) * ranks.size
 
 
-@pytest.mark.slow_except(
-    "*-True-allreduce-0",
-    "*-False-lasgd-0",
-    "*-True-sgp-0",
-    "*-False-localsgd-3",
-    "*-True-pipesgd-0",
-    "*-False-powersgd-0",
-)
+@pytest.mark.slow_except("*-True-sgp-0", "*-False-localsgd-3", "*-True-allreduce-0")
 @whose_result_no_timing_changes
 @pytest.mark.parametrize("is_consensus", [False, True])
 def test_state_restores_the_run(ranks, name, settings, is_consensus):
@@ -445,6 +439,7 @@ def test_settings_are_checked_as_on_the_command_line(ranks, name, settings, mess
     ranks.run(body)
 
 
+@pytest.mark.slow_except("*-lasgd-0", "*-allreduce-0")
 @named(slow_except(trials(but=("preduce",)), *ONE_PER_FAMILY))  # It cannot run beside another algorithm.
 def test_two_optimizers_as_in_a_gan(ranks, name, settings):
     def body(communicator):
@@ -469,6 +464,7 @@ def test_two_optimizers_as_in_a_gan(ranks, name, settings):
         assert means == [(ranks.size - 1) / 2]
 
 
+@pytest.mark.slow_except("*-lasgd-0", "*-localsgd-3")
 @named(trials(among_hosts=True))
 def test_hosts_can_be_workers(ranks, name, settings):
     """A rank that skips a step, as after an overflow, still takes part in its host's next step."""

@@ -66,7 +66,7 @@ def difference_from_oracle(name, **values):
     return np.abs(np.array(ends) - expected).max()
 
 
-@pytest.mark.slow_except("*-directed-weighted", "synchronous-irregular")
+@pytest.mark.slow_except("synchronous-irregular", "overlapped-directed-weighted")
 @pytest.mark.parametrize("graph", [*FILES, "star"])
 @pytest.mark.parametrize(
     "values",
@@ -77,6 +77,7 @@ def test_sgp_equals_its_oracle(graph, values):
     assert difference_from_oracle("sgp", graph=graph, **values) < 1e-12
 
 
+@pytest.mark.slow_except("*'irregular'*", "*'weighted', 'mixing'*")
 @pytest.mark.parametrize(
     "values",
     [
@@ -126,6 +127,7 @@ def test_a_worker_knows_the_payload_and_memory_of_its_graph():
     assert sizes == [(1.5, 9.0)] * 4  # x, and two rounds of three slots and a buffer
 
 
+@pytest.mark.slow
 def test_only_gradient_tracking_reaches_the_optimum_of_a_quadratic():
     """Worker i has the loss (i + 1) (x - i)^2 / 2, so the mean loss is least at x = 2."""
 

@@ -130,6 +130,7 @@ def test_each_worker_computes_nearly_all_the_time_and_knows_the_global_progress(
     assert estimates == pytest.approx([sum(steps)] * 4, rel=0.03)
 
 
+@pytest.mark.slow
 def test_nearly_equal_workers_stay_in_step_so_that_rounds_keep_their_length():
     settings = replace(OWN, num_fragments=2)
     steps, _, _, optimizers = run_for(200, (1.0, 1.02), lambda *_: 0.9, settings)
@@ -155,6 +156,7 @@ def test_a_worker_computes_through_an_outage_up_to_its_largest_staleness():
     assert all(20 <= each <= 21 for each in counts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", [pytest.param("none", marks=pytest.mark.slow), "4bit"])
 def test_a_barrier_after_equally_many_steps_neither_hangs_nor_changes_the_weights(compression):
     def body(communicator):
@@ -197,7 +199,7 @@ def test_a_waiting_rank_loses_none_of_its_steps():
     assert all(-1.0001 <= each <= -0.3 for each in SimulatedCluster(2).run(body)[0])
 
 
-@pytest.mark.slow_except("settings0-*")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "ranks_per_host", "accumulation", "evaluates"),
     [
@@ -369,6 +371,7 @@ def test_a_leaders_zeroed_gradients_stay_zero_while_its_host_trains_on():
     assert SimulatedCluster(4, ranks_per_host=2).run(body) == [False] * 4
 
 
+@pytest.mark.slow
 def test_a_state_of_hosts_resumes_when_other_ranks_lead_them():
     def first_part(communicator):
         model, optimizer = wrap(communicator, "auto")

@@ -11,6 +11,7 @@ from pushreduce.algorithms.parameter_server.settings import ParameterServerSetti
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 
 
+@pytest.mark.slow_except("3")
 @pytest.mark.parametrize("bound", [None, 0, 3])
 def test_no_worker_is_further_ahead_of_the_slowest_than_the_bound(bound):
     """One of four ranks takes ten times as long. It delays no rank if there is no bound, or after it has finished."""

@@ -71,12 +71,14 @@ def assert_equal_to_oracle(
         assert len(traces[0][0]["factored"]) == (settings.sent_rank is not None)
 
 
+@pytest.mark.slow_except("*-factored-adam", "*-damped-sgd")
 @pytest.mark.parametrize("is_adam", [False, True], ids=["sgd", "adam"])
 @both
 def test_equals_its_oracle(ranks, settings, is_adam):
     assert_equal_to_oracle(ranks.run, settings, [[7, 3 + 3 * rank] for rank in range(ranks.size)], is_adam)
 
 
+@pytest.mark.slow
 @given(
     settings=st.builds(
         PipeSGDSettings, st.integers(1, 3), st.integers(0, 2), sent_rank=st.none() | st.integers(1, 3)

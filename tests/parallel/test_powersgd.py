@@ -110,6 +110,7 @@ def test_every_mean_gradient_is_applied_or_stays_in_the_residual(ranks, settings
         np.testing.assert_allclose(moved, total, rtol=1e-11, atol=1e-12)
 
 
+@pytest.mark.slow_except("*-late-process", "*-feedback-host")
 @pytest.mark.parametrize("worker", ["process", "host"])
 @both
 def test_equals_sgd_ar_if_the_mean_gradient_has_low_rank(ranks, settings, worker):
@@ -225,6 +226,7 @@ def test_after_a_gradient_of_zeros_the_next_is_applied(ranks, settings):
         np.testing.assert_allclose(moved, values, rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.slow_except("*-late-sgd")
 @pytest.mark.parametrize(
     "optimizer", [partial(torch.optim.SGD, **SGD), torch.optim.Adam], ids=["sgd", "adam"]
 )

@@ -12,6 +12,7 @@ from pushreduce.algorithms.preduce.settings import PReduceSettings
 PREDUCE = algorithms.spec("preduce")
 
 
+@pytest.mark.slow
 def test_every_pair_of_workers_forms_a_group(ranks):
     """Groups form in the order in which ranks become ready, so no fixed graph keeps two workers apart."""
     if ranks.real or ranks.size < 3:

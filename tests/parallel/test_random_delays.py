@@ -54,7 +54,7 @@ def gradients_of(trial: Trial, num_steps: list[int], first_step: int) -> float:
     return total
 
 
-@pytest.mark.slow_except("n3-*-0", "n3-sgp-1", "n3-localsgd-3")
+@pytest.mark.slow_except("n3-*-form0-0", "n3-allreduce-0", "n3-lasgd-0", "n3-sgp-1", "n3-localsgd-3")
 @pytest.mark.parametrize(("trial", "seed"), AT_RANDOM)
 def test_ranks_finish_together_and_only_gradients_move_the_mean(ranks, trial: Trial, seed: int) -> None:
     """It must hold for any delays and step counts, and again for an algorithm that resumes from the saved state."""
@@ -115,7 +115,7 @@ STEPS_BESIDE_A_STRAGGLER = {"adpsgd": 49, "easgd": 49, "parameter-server": 49, "
 """The fewest steps, out of about 50, that the fast ranks must take. The other algorithms wait for the straggler."""
 
 
-@pytest.mark.slow_except("3-*")
+@pytest.mark.slow_except("3-adpsgd-0", "3-lasgd-0", "3-allreduce-0")
 @pytest.mark.parametrize(
     "trial", [each for each in trials() if not each.marks or EASGD_SYNCHRONOUS in each.values[0]]
 )

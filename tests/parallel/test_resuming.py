@@ -62,7 +62,7 @@ def write(candidate, directory=None, options=None, make=adam):
     return SimulatedCluster(2).run(body)[0]
 
 
-@pytest.mark.slow_except("adam0")
+@pytest.mark.slow
 @every_candidate(ISOLOCO, PIPESGD)
 def test_all_ways_to_resume_agree_on_another_number_of_ranks(candidate, tmp_path):
     saved = write(candidate, tmp_path, {})
@@ -80,7 +80,7 @@ def test_all_ways_to_resume_agree_on_another_number_of_ranks(candidate, tmp_path
     SimulatedCluster(3).run(body)
 
 
-@pytest.mark.slow_except("options1-*")
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [pytest.param(adam, marks=pytest.mark.slow), two_optimizers])
 @pytest.mark.parametrize(
     "options", [None, {"flatten_optimizer_state_dict": True}, {"full_state_dict": True, "cpu_offload": True}]
@@ -109,6 +109,7 @@ def test_each_ranks_own_state_resumes_exactly(candidate, tmp_path):
     SimulatedCluster(2).run(body)
 
 
+@pytest.mark.slow_except("chosen1")
 @pytest.mark.parametrize("chosen", [ISOLOCO, ALL_REDUCE])
 def test_auto_returns_to_a_stored_choice(chosen, tmp_path, monkeypatch):
     monkeypatch.setattr(TimedChoice, "_choose", lambda _: Choice(chosen, ""))
@@ -154,6 +155,7 @@ def test_a_distributed_checkpoint_does_not_mix_the_ranks_tensors():
     assert not planners[0].create_global_plan(list(plans))[0][1].items
 
 
+@pytest.mark.slow_except("outdated")
 @pytest.mark.parametrize("cause", ["before init", "outdated", "plain run", "other outer", "other parameters"])
 def test_a_lost_momentum_is_reported(cause, tmp_path):
     def body(communicator):

@@ -50,6 +50,7 @@ def run(communicator: Communicator, name: str, wire_dtype: str) -> dict[str, Any
     return {"expected": expected, "own": own, "kept": kept, "bytes_per_message": bytes_per_message}
 
 
+@pytest.mark.slow_except("*-lasgd-bfloat16", "*-localsgd-float16")
 @pytest.mark.parametrize("wire_dtype", ["bfloat16", "float16"])
 @pytest.mark.parametrize("name", SETTINGS)
 def test_less_is_sent_and_nothing_is_lost(ranks, name, wire_dtype):

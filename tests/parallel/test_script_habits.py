@@ -95,7 +95,7 @@ def stop_before_a_step_of_two_batches(script, ahead):
         script.train(batch, steps=index % 2 == 1)
 
 
-@pytest.mark.slow_except("*-3", "look_first-0")
+@pytest.mark.slow_except("look_first-3", "stop_before_a_step_of_two_batches-0")
 @pytest.mark.parametrize("ahead", [0, 3])
 @pytest.mark.parametrize(
     "before",
@@ -143,6 +143,7 @@ def test_the_length_is_refused_in_a_way_that_progress_bars_understand():
     assert run(habit)[0] == dict.fromkeys(range(NUM_SAMPLES), 1)
 
 
+@pytest.mark.slow_except("keywords0")
 @pytest.mark.parametrize("keywords", [OWN, {"algorithm": "allreduce", "divide_batches": True}])
 def test_sharding_the_loader_again_gets_a_warning(keywords):
     def habit(script):
@@ -174,6 +175,7 @@ def test_an_epoch_without_training_gets_a_warning():
     assert "were drawn without any training" in run(habit)[1]
 
 
+@pytest.mark.slow_except("by hand-True")
 @pytest.mark.parametrize(
     ("kind", "is_wrong"),
     [

@@ -27,6 +27,7 @@ def test_the_same_number_of_synchronous_steps_needs_no_round_without_a_gradient(
     assert set(ranks.run(body)) == {11}
 
 
+@pytest.mark.slow_except("*-bfloat16-True")
 @pytest.mark.parametrize(
     ("wire_dtype", "send_ahead"),
     [("full", False), ("bfloat16", False), ("float16", False), ("bfloat16", True)],
@@ -104,6 +105,7 @@ def test_weights_that_are_not_finite_are_refused_by_their_receiver(ranks):
     ranks.run(body)
 
 
+@pytest.mark.slow
 def test_momentum_correction_reduces_the_consensus_distance_and_keeps_the_mean(ranks):
     """Each worker has its own constant gradient. The workers' mean must move as it does without the correction."""
     if ranks.size == 1:

@@ -53,6 +53,7 @@ def check_weights(cluster, case):
     torch.testing.assert_close(torch.tensor(cluster.run(body)), torch.tensor(THEIRS[case]), rtol=0, atol=3e-6)
 
 
+@pytest.mark.slow_except("overlap decay")
 @pytest.mark.parametrize("case", THEIRS)
 def test_simulated_ranks_reach_the_authors_weights(case):
     check_weights(SimulatedCluster(4, jitter=10.0), case)

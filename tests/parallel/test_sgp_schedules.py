@@ -30,7 +30,7 @@ def train(algorithm: SGP, num_steps: int) -> None:
     algorithm.finish()
 
 
-@pytest.mark.slow_except("n3-*-5", "n3-*-6")
+@pytest.mark.slow_except("n3-from tau 3 to 1-5", "n3-the same, mass kept before-6")
 @pytest.mark.parametrize("num_steps_before", [2, 5, 6, 7, 8])
 @pytest.mark.parametrize(
     ("before", "after"),

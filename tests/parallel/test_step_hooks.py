@@ -34,6 +34,7 @@ def train(ranks, setting, registration, hook):
     return float(torch.dist(before, model.weight.detach()))
 
 
+@pytest.mark.slow_except("forecast-before", "powersgd-wrapper", "pipesgd-after")
 @pytest.mark.parametrize("registration", ["before", "after", "wrapper"])
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_kept_gradients_keep_their_values(setting, registration):

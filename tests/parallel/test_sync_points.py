@@ -22,6 +22,7 @@ def build(communicator, name, settings):
     return model, optimizer, SyncPoints(communicator, [optimizer])
 
 
+@pytest.mark.slow_except("*-allreduce-0", "*-lasgd-0")
 @pytest.mark.parametrize("trial", slow_except(trials(), *ONE_PER_FAMILY))
 def test_ranks_with_different_numbers_of_steps_meet_and_the_first_to_end_ends_all(ranks, trial):
     def body(communicator):

@@ -58,7 +58,7 @@ def scattered(*shape):
     return torch.rand(shape, generator=torch.Generator().manual_seed(1)) < 0.3
 
 
-@pytest.mark.slow_except("pipesgd*", "*nesterov*", "localsgd 2bit 3", "localsgd isoloco")
+@pytest.mark.slow_except("localsgd 2bit 3")
 @each_of([*OF_AUTO, *OTHERS, {"algorithm": "localsgd", "outer": "isoloco"}])
 def test_tensors_rows_and_entries_without_an_update_keep_their_bits(settings):
     def body(communicator):
@@ -84,7 +84,7 @@ def test_tensors_rows_and_entries_without_an_update_keep_their_bits(settings):
         assert is_same["3.weight"][~scattered(20, 20)].float().mean() < 0.5
 
 
-@pytest.mark.slow_except("lasgd*", "*whitened*", "allreduce*")
+@pytest.mark.slow
 @each_of([*OF_AUTO, *OTHERS])
 def test_rows_that_only_decay_shrink_by_one_factor(settings):
     def body(communicator):
@@ -104,7 +104,7 @@ def test_rows_that_only_decay_shrink_by_one_factor(settings):
     assert 0.999**100 < factors.mean() < 0.999**20  # An outer momentum multiplies the decay of 25 steps.
 
 
-@pytest.mark.slow_except("*pipesgd*", "*whitened*", "0-lasgd", "0-easgd")
+@pytest.mark.slow_except("0-pipesgd*", "0-lasgd")
 @each_of([*OF_AUTO, *({"algorithm": name} for name in ("lasgd", "sgp", "easgd", "powersgd"))])
 @pytest.mark.parametrize("first_step", [0, pytest.param(19, marks=pytest.mark.slow)])
 def test_entries_that_the_script_resets_stay_reset(settings, first_step):
@@ -134,7 +134,7 @@ def test_entries_that_the_script_resets_stay_reset(settings, first_step):
         assert torch.equal(state["3.weight"] == 0, scattered(20, 20))
 
 
-@pytest.mark.slow_except("lasgd*", "*whitened*")
+@pytest.mark.slow_except("*whitened*")
 @each_of(OF_AUTO)
 def test_a_layer_that_is_frozen_later_stops(settings):
     def body(communicator):
@@ -151,7 +151,7 @@ def test_a_layer_that_is_frozen_later_stops(settings):
     assert SimulatedCluster(2).run(body)[0] == ["1.weight", "1.bias"]
 
 
-@pytest.mark.slow_except("0.0-pipesgd*", "0.0-allreduce*", "0.1-lasgd*", "0.1-*isoloco*")
+@pytest.mark.slow_except("0.0-allreduce*")
 @each_of([*OF_AUTO, *OTHERS])
 @pytest.mark.parametrize("weight_decay", [0.0, 0.1])
 def test_with_idle_rows_an_algorithm_equals_its_oracle(settings, weight_decay):
@@ -210,6 +210,7 @@ def test_slowmo_gives_each_group_the_result_of_its_own_schedule():
     torch.testing.assert_close(run(schedules), separately, rtol=1e-12, atol=0)
 
 
+@pytest.mark.slow_except("0.5-1")
 @pytest.mark.parametrize(("error", "num_corrections"), [(1e-5, 0), (0.5, 1)])
 def test_hardware_that_rounds_differently_costs_only_a_rare_correction(monkeypatch, error, num_corrections):
     exact, generator = local_sgd.make_isotropic, torch.Generator().manual_seed(0)
@@ -248,7 +249,7 @@ def on_two_ranks(settings, script, model_of=new_model):
     return SimulatedCluster(2).run(body)[1]
 
 
-@pytest.mark.slow_except("pipesgd*", "*nesterov*")
+@pytest.mark.slow
 @each_of(OF_AUTO)
 def test_a_replaced_row_keeps_its_new_values(settings):
     def with_large_table():
@@ -263,6 +264,7 @@ def test_a_replaced_row_keeps_its_new_values(settings):
     torch.testing.assert_close(on_two_ranks(settings, script, with_large_table), torch.full((12,), 5.0))
 
 
+@pytest.mark.slow_except("lasgd*")
 @each_of(OF_AUTO)
 def test_pruning_after_the_last_step_lasts(settings):
     is_small = new_model()[3].weight.abs() < 0.02
@@ -322,6 +324,7 @@ class MergesForEvaluation(nn.Linear):
         return super().forward(inputs) + (0 if self.merged else inputs @ self.adapter.T)
 
 
+@pytest.mark.slow_except("*scaled", "sgp")
 @each_of([*OF_AUTO, {"algorithm": "sgp"}])
 def test_an_adapter_that_merges_for_evaluation_leaves_its_base_intact(settings):
     def script(model, optimizer):
@@ -368,6 +371,7 @@ def test_unrelated_codebooks_and_adalora_give_warnings():
         on_two_ranks(ISOLOCO, script)
 
 
+@pytest.mark.slow_except("settings0")
 @pytest.mark.parametrize(
     "settings",
     [
@@ -440,6 +444,7 @@ def test_a_target_network_that_is_not_frozen_gives_a_warning():
         on_two_ranks(ISOLOCO, script, with_target)
 
 
+@pytest.mark.slow_except("allreduce", "lasgd")
 @pytest.mark.parametrize("name", ["allreduce", "lasgd", "sgp", "pipesgd", "localsgd"])
 def test_an_optimizer_without_a_rate_or_an_argument_to_zero_grad_trains_like_sgd(name):
     class OwnRate(torch.optim.Optimizer):

@@ -53,6 +53,7 @@ def replace_head(model, optimizer):
     optimizer.add_param_group({"params": model[3].parameters()})
 
 
+@pytest.mark.slow_except("*-unfreeze", "*-add_group")
 @pytest.mark.parametrize("change", [unfreeze, swap, add_group, extend_group, split_group, replace_head])
 def test_allreduce_equals_one_process(ranks, change):
     has_all = change in (unfreeze, swap)
@@ -76,6 +77,7 @@ def test_allreduce_equals_one_process(ranks, change):
         np.testing.assert_allclose(weights, [values(each) for each in model], atol=2e-7)
 
 
+@pytest.mark.slow_except("*-allreduce")
 @with_settings()
 def test_ranks_with_unequal_epochs_train_new_parameters_together(ranks, settings):
     if ranks.real and "worker" in settings:
@@ -119,7 +121,7 @@ def test_the_weights_and_state_of_the_old_parameters_survive(settings):
     SimulatedCluster(2).run(body)
 
 
-@pytest.mark.slow_except("True-wrap change load-*", "False-change wrap load-*", "True-wrap load change-*")
+@pytest.mark.slow_except("True-wrap change load-adam-0")
 @with_settings(["allreduce", "adam-0", "sgd-0", "muon-0", "compressed", "sgp"], short=["adam-0"])
 @pytest.mark.parametrize("order", ["wrap change load", "change wrap load", "wrap load change"])
 @pytest.mark.parametrize("is_saved_before", [False, True])
@@ -191,6 +193,7 @@ def test_one_of_two_optimizers_gains_a_group(is_list):
     assert first == second
 
 
+@pytest.mark.slow
 def test_streaming_chooses_again_for_the_larger_model_and_resumes_with_that_choice(monkeypatch):
     choose, link = Chooser.choose, Link(0.0, defaultdict(lambda: 0.1))
     monkeypatch.setattr(

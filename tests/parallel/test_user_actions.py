@@ -107,7 +107,7 @@ def draw_actions(seed, kinds):
     return {key: each for key, each in actions.items() if key[1] != POINTS[1] or each not in DRAINING_ACTIONS}
 
 
-@pytest.mark.slow_except("1-lasgd-0", "1-sgp-1", "1-adpsgd-0", "1-localsgd-3", "1-pipesgd-0")
+@pytest.mark.slow_except("1-lasgd-0", "1-sgp-1")
 @every_algorithm
 @pytest.mark.parametrize("seed", [1, slow(2), slow(3)])
 def test_random_actions_at_random_points_change_no_more_than_a_drain(trial, seed):
@@ -126,6 +126,7 @@ def test_random_actions_at_random_points_change_no_more_than_a_drain(trial, seed
         np.testing.assert_allclose(results[0][0], expected, rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.slow_except("0")
 @pytest.mark.parametrize("seed", range(5))
 def test_a_rank_that_waits_in_a_mean_keeps_averaging_with_a_slower_one(seed):
     def body(communicator):
@@ -144,7 +145,7 @@ def test_a_rank_that_waits_in_a_mean_keeps_averaging_with_a_slower_one(seed):
         assert num_messages > 10
 
 
-@pytest.mark.slow_except("lasgd-0", "adpsgd-0")
+@pytest.mark.slow_except("lasgd-0")
 @pytest.mark.parametrize(
     "trial",
     slow_except([each for each in trials() if each.id.endswith("-0")], "lasgd-0", "sgp-0", "adpsgd-0"),
@@ -167,7 +168,7 @@ def test_ranks_that_only_wait_answer_those_that_drain(trial):
         np.testing.assert_array_equal(others, [first] * 3)
 
 
-@pytest.mark.slow_except("allreduce-0", "lasgd-0", "sgp-1", "preduce-0", "localsgd-3", "powersgd-0")
+@pytest.mark.slow_except("allreduce-0", "lasgd-0")
 @every_algorithm
 def test_a_mean_between_forward_and_backward_after_unequal_steps(trial):
     """Rank 0 is ahead. The others drain to let it pass, which must not change its weights under autograd."""
@@ -188,7 +189,7 @@ def test_a_mean_between_forward_and_backward_after_unequal_steps(trial):
     np.testing.assert_array_equal(others, [first] * 2)
 
 
-@pytest.mark.slow_except("*-in flight-*", "*-lasgd-0", "*-localsgd-3")
+@pytest.mark.slow_except("*-in flight-lasgd-0", "*-inside consensus-localsgd-3")
 @pytest.mark.parametrize("trial", slow_except(trials(), *ONE_PER_FAMILY))
 @pytest.mark.filterwarnings("ignore:parameters were changed inside consensus")
 @pytest.mark.parametrize("when", ["at the start", "in flight", "in flight, by .data", "inside consensus"])
@@ -216,6 +217,7 @@ def test_loaded_weights_take_effect(ranks, trial, when):
     np.testing.assert_allclose(ranks.run(body), 30.0, rtol=1e-3)
 
 
+@pytest.mark.slow_except("localsgd")
 @pytest.mark.parametrize("name", ["lasgd", "localsgd", "sgp"])
 def test_a_load_on_rank_0_during_training_leaves_the_ranks_in_step(name):
     """The ranks' optima are 2 and 4. A rank that trained its last steps alone would pull the result away from 3."""
@@ -267,13 +269,7 @@ def test_weights_that_only_rank_0_loads_reach_all_or_are_refused(trial):
         np.testing.assert_allclose(SimulatedCluster(3).run(body), 30.0, rtol=1e-3)
 
 
-@pytest.mark.slow_except(
-    "in place-allreduce-0",
-    "in place-sgp-1",
-    "in place-localsgd-3",
-    "by assignment-lasgd-0",
-    "by assignment-pipesgd-0",
-)
+@pytest.mark.slow_except("by assignment-lasgd-0")
 @pytest.mark.parametrize("trial", slow_except(trials(but=(FORECAST,)), *ONE_PER_FAMILY))
 @pytest.mark.parametrize("how", ["in place", "by assignment"])
 def test_a_clamp_holds(trial, how):
@@ -293,6 +289,7 @@ def test_a_clamp_holds(trial, how):
         assert 0.9 < weights.max() < 1.1  # it began at 1, and would end at 1.6
 
 
+@pytest.mark.slow_except("lasgd-0", "sgp-1", "localsgd-3")
 @every_algorithm
 def test_a_small_write_after_training_is_in_the_consensus_model(trial):
     def body(communicator):
@@ -324,6 +321,7 @@ def test_large_writes_of_one_rank_in_every_step_are_local_updates():
     np.testing.assert_allclose(SimulatedCluster(2).run(body), [expected] * 2)
 
 
+@pytest.mark.slow_except("sgp-1", "easgd-0")
 @pytest.mark.parametrize("trial", [each for each in trials() if each.values[0][1] in TIMING_DEPENDENT])
 def test_weights_that_are_swapped_in_for_an_evaluation_reach_no_other_rank(trial):
     def body(communicator):
@@ -371,7 +369,7 @@ def test_a_mask_on_the_gradients_holds_when_ranks_have_different_numbers_of_samp
     assert SimulatedCluster(2).run(body) == [-1.0, -1.0]
 
 
-@pytest.mark.slow_except("allreduce-0", "lasgd-0", "sgp-1", "localsgd-3", "powersgd-0", "easgd-0")
+@pytest.mark.slow_except("lasgd-0")
 @every_algorithm
 def test_all_ranks_resume_from_what_rank_0_saved_at_any_time(trial):
     def body(communicator, is_drained):

@@ -59,9 +59,7 @@ class OwnCopy(torch.optim.Optimizer):
         return f"kept in {self.place}"
 
 
-@pytest.mark.slow_except(
-    "state-lasgd-0", "state-localsgd-3", "state-powersgd-0", "nowhere-sgp-0", "nowhere-pipesgd-0"
-)
+@pytest.mark.slow_except("state-lasgd-0")
 @pytest.mark.parametrize("trial", trials(timing_independent=True, but=(FORECAST,)))
 @pytest.mark.parametrize("place", ["state", "nowhere"])
 def test_an_optimizer_with_its_own_weights_trains_as_one_without(trial, place):
@@ -198,7 +196,7 @@ def two_layers():
     return nn.Sequential(nn.Linear(least_squares.NUM_FEATURES, 4), nn.Linear(4, 1)).double()
 
 
-@pytest.mark.slow_except("n3-allreduce", "n3-lasgd")
+@pytest.mark.slow_except("n3-lasgd")
 @pytest.mark.parametrize("name", ["allreduce", "lasgd", "sgp", "localsgd"])
 def test_several_optimizers_on_one_model_equal_one_with_groups(ranks, name):
     def body(communicator, form):
@@ -265,6 +263,7 @@ def test_all_ranks_begin_with_the_optimizer_state_of_rank_0(ranks, name):
         assert after["param_groups"] == results[0][0]["param_groups"]
 
 
+@pytest.mark.slow_except("*-allreduce")
 @pytest.mark.parametrize("name", ["allreduce", "pipesgd", "powersgd"])
 def test_clip_grad_norm_clips_the_mean_where_gradients_are_averaged(ranks, name):
     def body(communicator, **settings):
@@ -295,7 +294,7 @@ def test_a_small_drift_is_reported_and_consensus_removes_it(caplog):
     assert caplog.text.count("'weight' differs between ranks") == 1
 
 
-@pytest.mark.slow_except("finish-*", "mean-allreduce-0", "mean-lasgd-0")
+@pytest.mark.slow_except("mean-lasgd-0", "finish-allreduce-0", "finish-sgp-0")
 @every_algorithm
 @pytest.mark.parametrize("call", ["finish", "mean"])
 def test_a_call_on_one_rank_is_named(trial, call):

@@ -44,6 +44,7 @@ def scaled_backward(algorithm, scaler, step):
     scaler.scale(loss * factor).backward()
 
 
+@pytest.mark.slow_except("*-allreduce", "*-lasgd")
 @pytest.mark.parametrize("kind", BUILD)
 def test_a_scaler_passed_to_the_algorithm_behaves_as_in_a_plain_loop(ranks, kind):
     """If the algorithm averages gradients, all ranks skip the same steps, and their scales stay equal."""
@@ -80,6 +81,7 @@ def test_a_scaler_passed_to_the_algorithm_behaves_as_in_a_plain_loop(ranks, kind
             np.testing.assert_allclose(vector, plain, rtol=1e-13)
 
 
+@pytest.mark.slow_except("*-allreduce", "*-lasgd")
 @pytest.mark.parametrize("kind", BUILD)
 def test_a_step_that_one_rank_skips_does_not_block_the_others(ranks, kind):
     """The loop unscales the gradients itself, as trainers do. SGD-AR is told that they change after backward()."""

@@ -115,6 +115,7 @@ def test_lasgd_equals_the_oracle_whatever_the_interleaving(drawn, tau_max, form,
         )
 
 
+@pytest.mark.slow
 @given(clusters(max_ranks=5), st.sampled_from([0.0, 0.9]))
 def test_allreduce_equals_the_oracle_whatever_the_interleaving(drawn, momentum):
     cluster, steps, seconds = drawn
@@ -141,6 +142,7 @@ def test_allreduce_equals_the_oracle_whatever_the_interleaving(drawn, momentum):
         assert algorithm.progress.samples == total_samples(steps)
 
 
+@pytest.mark.slow
 @given(clusters(), st.integers(0, 4))
 def test_lasgd_preserves_the_mean_of_constant_gradients(drawn, tau_max):
     """With gradients that do not depend on x, the mean moves by exactly the sum of all local steps over n."""

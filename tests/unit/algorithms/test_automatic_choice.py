@@ -125,7 +125,7 @@ def test_a_burst_after_a_pause_is_not_taken_for_the_links_rate():
     assert bytes_per_second == pytest.approx(BehindTokenBucket.BYTES_PER_SECOND, rel=0.065)
 
 
-@pytest.mark.slow_except("sgd", "adam")
+@pytest.mark.slow_except("adam")
 @pytest.mark.parametrize("family", OPTIMIZERS)
 def test_slower_links_get_lossier_candidates(family):
     fast, slow, slower, hopeless = (choice_of(OPTIMIZERS[family], bits) for bits in (1000, 2.5, 0.25, 0.03))
@@ -160,7 +160,7 @@ def test_latency_raises_the_staleness_but_arithmetic_not_the_period(
     assert (decision.candidate, decision.blocked_share) == (streaming(*expected, 4, False), 0.0)
 
 
-@pytest.mark.slow_except("2.5-*")
+@pytest.mark.slow
 @pytest.mark.parametrize(("bits", "latency_seconds"), [(2.5, 0.6), (0.3, 1e-4)])
 def test_the_choice_really_hides_the_communication(bits, latency_seconds):
     def body(communicator):
@@ -292,7 +292,7 @@ def weights(model):
     return nn.utils.parameters_to_vector(model.parameters()).detach().clone()
 
 
-@pytest.mark.slow_except("250.0-*", "0.25-10.0-*")
+@pytest.mark.slow_except("0.25-10.0-adam")
 @pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.parametrize(("bits", "step_seconds"), [(250.0, 0.001), (0.25, 1000.0), (0.25, 10.0)])
 def test_a_loop_switches_to_the_choice_for_its_own_step_time(family, bits, step_seconds, capsys):
@@ -344,6 +344,7 @@ def test_on_a_fast_link_auto_equals_all_reduce():
     assert torch.equal(automatic[0], plain[0])
 
 
+@pytest.mark.slow
 def test_frequent_evaluations_do_not_prevent_the_choice_and_the_totals_continue():
     def body(communicator):
         model, optimizer = wrapped(communicator, "adam")
@@ -358,7 +359,7 @@ def test_frequent_evaluations_do_not_prevent_the_choice_and_the_totals_continue(
     assert cluster(250.0).run(body) == [(True, True)] * 2
 
 
-@pytest.mark.slow_except("process-loaders0", "host-loaders1")
+@pytest.mark.slow_except("process-loaders0")
 @pytest.mark.parametrize("loaders", [(0, 1, 2, 3), (0,)])
 @pytest.mark.parametrize("worker", ["process", "host"])
 def test_a_state_from_inside_consensus_keeps_the_outer_momentum(worker, loaders):
@@ -389,6 +390,7 @@ def test_a_state_from_inside_consensus_keeps_the_outer_momentum(worker, loaders)
     SimulatedCluster(4, ranks_per_host=2).run(body)
 
 
+@pytest.mark.slow
 def test_two_optimizers_of_one_model_each_choose_for_their_own_parameters():
     def body(communicator):
         model = network()
@@ -435,6 +437,7 @@ def test_the_defaults_in_an_earlier_release_s_file_do_not_reach_the_choice(tmp_p
     assert with_algorithm(settings, "--algorithm pipesgd").of_algorithm.damped_rank == 0
 
 
+@pytest.mark.slow
 def test_evaluations_inside_consensus_do_not_count_as_step_time():
     def body(communicator):
         model, optimizer = wrapped(communicator, "adam")
@@ -461,6 +464,7 @@ def test_a_later_optimizer_does_not_change_a_final_choice():
     assert min(cluster(250.0).run(body)) > 4
 
 
+@pytest.mark.slow
 def test_a_rank_whose_data_ends_early_only_postpones_the_choice():
     def body(communicator):
         model, optimizer = wrapped(communicator, "adam")
@@ -474,6 +478,7 @@ def test_a_rank_whose_data_ends_early_only_postpones_the_choice():
     assert cluster(0.25).run(body) == [(True, 4)] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_loaded_state_keeps_its_choice_under_auto_and_resumes_exactly(family):
     def first_part(communicator):
@@ -506,6 +511,7 @@ def released_choice_for_muon(monkeypatch):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("released_choice_for_muon")
 def test_a_choice_for_few_workers_warns_when_its_state_is_loaded_on_many():
     def save(communicator):
@@ -563,6 +569,7 @@ def test_a_run_with_a_choice_for_few_workers_warns_when_it_resumes_on_many(tmp_p
     assert "suits at most 4 workers, and may end at a much higher loss with 5" in log_after(2, 5, 5e4)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_signals_and_plots")
 def test_a_run_equals_one_with_the_chosen_options_and_resumes_with_them(tmp_path):
     """The model has BatchNorm, whose statistics the trial steps must not change."""

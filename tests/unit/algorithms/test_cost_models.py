@@ -208,6 +208,7 @@ def test_synchronous_easgd(num_ranks: int, period: int, weights_seconds: float) 
     assert_same(replace(timeline, steps_per_average=None), measured)
 
 
+@pytest.mark.slow_except("0.1-1-3", "2.0-3-3")
 @pytest.mark.parametrize("num_ranks", [2, 3, 8])
 @pytest.mark.parametrize("pipeline_steps", [1, 3])
 @pytest.mark.parametrize("weights_seconds", [0.1, 2.0])
@@ -245,7 +246,7 @@ def test_pipesgd_with_low_rank_compression(sent_rank: int) -> None:
     assert_same(timeline, run_implementation(model, compute, build, shape=(32, 32)))
 
 
-@pytest.mark.slow_except("*-2", "2.0-late-8")
+@pytest.mark.slow_except("0.1-late-2", "2.0-feedback-2")
 @pytest.mark.parametrize("num_ranks", [2, 8])
 @pytest.mark.parametrize("gradient_rest", ["late", "feedback"])
 @pytest.mark.parametrize("residual_seconds", [0.1, 2.0])
@@ -317,7 +318,7 @@ def test_compressed_messages(compression: str) -> None:
         np.testing.assert_allclose(timeline.end_seconds[-1], ends[-1], rtol=rtol)
 
 
-@pytest.mark.slow_except("sparseloco", "none")
+@pytest.mark.slow_except("sparseloco")
 @pytest.mark.parametrize(
     "settings",
     [
@@ -356,6 +357,7 @@ def test_a_change_of_a_remote_vector_takes_six_round_trips() -> None:
     assert timeline.end_seconds[0].tolist() == pytest.approx([100.0, 12.0])
 
 
+@pytest.mark.slow_except("2.0-0-3", "0.1-3-3")
 @pytest.mark.parametrize("num_ranks", [slow(2), 3, slow(4), slow(8)])
 @pytest.mark.parametrize("tau", [0, 1, 2, 3])
 @pytest.mark.parametrize("weights_seconds", [0.1, 2.0])
@@ -425,7 +427,7 @@ def test_hosts_as_workers() -> None:
     )
 
 
-@pytest.mark.slow_except("1", "3")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 3, 4])
 def test_pushes_where_a_fast_sender_waits_before_the_next_one(seed: int) -> None:
     """Step times differ so much that a sender from a round beyond the next one waits for a slot."""
@@ -440,7 +442,7 @@ def test_pushes_where_a_fast_sender_waits_before_the_next_one(seed: int) -> None
     )
 
 
-@pytest.mark.slow_except("*-3", "beside-bipartite-exponential-8")
+@pytest.mark.slow_except("after-ring-3", "beside-bipartite-exponential-3")
 @pytest.mark.parametrize("num_ranks", [3, 8])
 @pytest.mark.parametrize(
     "settings",
@@ -458,7 +460,7 @@ def test_dpsgd(num_ranks: int, settings: DPSGDSettings) -> None:
     np.testing.assert_allclose(timeline.blocked_seconds.sum(axis=0), blocked, rtol=1e-6, atol=1e-8)
 
 
-@pytest.mark.slow_except("*-3", "1.9-3-8")
+@pytest.mark.slow_except("1.9-3-3", "0.1-0-3")
 @pytest.mark.parametrize("num_ranks", [3, 8])
 @pytest.mark.parametrize("wait_after", [0, 3])
 @pytest.mark.parametrize("weights_seconds", [0.1, 1.9])
@@ -489,7 +491,7 @@ def test_asynchronous_algorithms(num_ranks: int, wait_after: int, weights_second
         )
 
 
-@pytest.mark.slow_except("3-*", "8-3-*")
+@pytest.mark.slow_except("3-2-1-0.1")
 @pytest.mark.parametrize(
     ("num_ranks", "group_size", "group_steps", "weights_seconds"),
     [(3, 2, 0, 0.1), (3, 2, 1, 0.1), (8, 2, 1, 0.1), (8, 2, 1, 2.0), (8, 2, 3, 2.0), (8, 3, 3, 0.1)],

@@ -49,7 +49,7 @@ def final_loss(task, seed, communicator=None, **sgd):
     return loss(model(INPUTS), slice(None)).item()
 
 
-@pytest.mark.slow_except("classifier-0.1-*")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "lr", "nesterov"),
     [

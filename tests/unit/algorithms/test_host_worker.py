@@ -168,6 +168,7 @@ def leaders_events(results: list[dict], hosts: Hosts) -> list[list[dict]]:
     return [results[ranks[0]]["events"][1:] for ranks in hosts.ranks]
 
 
+@pytest.mark.slow
 @given(clusters(), EXCHANGES, st.integers(0, 4), st.sampled_from([(1.0, 1.0), (0.6, 0.7)]))
 def test_lasgd_among_hosts_equals_the_oracle(drawn, exchange, tau_max, elastic):
     cluster, steps, seconds = drawn
@@ -268,6 +269,7 @@ def test_one_host_is_plain_sgd_with_the_mean_gradient_bit_for_bit(chosen):
         assert np.array_equal(result["end"], plain())
 
 
+@pytest.mark.slow_except("lasgd")
 @pytest.mark.parametrize("chosen", [LASGDSettings(tau_max=1), SGPSettings()], ids=["lasgd", "sgp"])
 def test_single_rank_hosts_equal_process_workers_bit_for_bit(chosen):
     def with_process_workers(communicator):
@@ -288,6 +290,7 @@ def test_single_rank_hosts_equal_process_workers_bit_for_bit(chosen):
         assert np.array_equal(result["end"], expected)
 
 
+@pytest.mark.slow_except("True-lasgd", "False-lasgd")
 @pytest.mark.parametrize("chosen", [LASGDSettings(tau_max=1), SGPSettings()], ids=["lasgd", "sgp"])
 @pytest.mark.parametrize("begins_as_host", [True, False])
 def test_single_rank_hosts_and_process_workers_resume_each_others_state(chosen, begins_as_host):

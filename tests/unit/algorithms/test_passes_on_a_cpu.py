@@ -68,6 +68,7 @@ def count(num_steps, algorithm, **settings):
     return passes
 
 
+@pytest.mark.slow_except("none-12")
 @pytest.mark.parametrize(("compression", "num_passes"), [("bfloat16", 15), ("none", 12)])
 def test_a_forecast_makes_few_passes_and_takes_no_fresh_memory(compression, num_passes):
     before, after = (count(steps, "pipesgd", forecast=True, compression=compression) for steps in (3, 4))

@@ -54,16 +54,19 @@ def changes(signal, new_optimizer):
     return finals[0] - FIRST, weights.detach().numpy() - FIRST
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("signal", [0.0, slow(0.3), slow(1.0), 30.0])
 def test_adam_moves_as_far_as_with_the_mean_gradient(signal):
     together, alone = changes(signal, torch.optim.Adam)
     assert np.linalg.norm(together) == pytest.approx(np.linalg.norm(alone), rel=0.15)
 
 
+@pytest.mark.slow
 def test_sgd_gets_the_plain_mean():
     np.testing.assert_allclose(*changes(0.1, lambda each: torch.optim.SGD(each, momentum=0.9)), atol=1e-12)
 
 
+@pytest.mark.slow
 def test_weight_decay_is_not_scaled():
     together, alone = changes(0.0, lambda each: torch.optim.AdamW(each, weight_decay=0.1))
     assert together @ FIRST == pytest.approx(alone @ FIRST, rel=0.05)

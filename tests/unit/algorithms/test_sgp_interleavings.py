@@ -118,6 +118,7 @@ def replay(function, results, chosen):
     )
 
 
+@pytest.mark.slow
 @given(clusters(), sgp_settings(st.none(), (0.0, 0.1)))
 def test_equals_the_oracle_whatever_the_interleaving(drawn, chosen):
     results = run(drawn, chosen)
@@ -132,6 +133,7 @@ def test_equals_the_oracle_whatever_the_interleaving(drawn, chosen):
         assert algorithm.stats.counters["messages_kept_back"] == 0
 
 
+@pytest.mark.slow
 @given(clusters(), sgp_settings(st.none(), (0.0, 0.1)))
 def test_sending_ahead_equals_the_oracle_whatever_the_interleaving(drawn, chosen):
     chosen = replace(chosen, tau=1, send_ahead=True)
@@ -170,6 +172,7 @@ def test_sending_ahead_counts_no_samples_for_ranks_that_have_run_out_of_data():
     assert 90 <= SimulatedCluster(4).run(body)[0] <= 90 + 3 * 3
 
 
+@pytest.mark.slow
 def test_sending_ahead_repeats_exactly_with_a_schedule_that_follows_the_progress():
     def body(communicator):
         model = Quadratic()
@@ -201,6 +204,7 @@ def test_skipping_messages_equals_the_replay_by_event(drawn, chosen):
         assert max(algorithm.stats.distributions["staleness"], default=0) <= chosen.tau
 
 
+@pytest.mark.slow
 def test_a_slow_rank_that_the_others_pass_over_keeps_enough_weight():
     """Its steps move z by 1 / w times their length, so it would diverge if it went on giving half of w away."""
     chosen = SGPSettings(tau=1, graph="bipartite-exponential", slot_patience_seconds=0.0)

@@ -12,6 +12,7 @@ from pushreduce.engine.worker import build_algorithm
 NUM_RANKS = 4
 
 
+@pytest.mark.slow_except("allreduce-process", "sgp-process", "easgd-process", "*-host")
 @pytest.mark.parametrize(
     ("name", "worker"), [*((name, "process") for name in algorithms.specs()), ("lasgd", "host")]
 )

@@ -33,7 +33,7 @@ def test_it_is_an_entry_point(script: Path) -> None:
     assert script.stat().st_mode & 0o111
 
 
-@pytest.mark.slow_except("calibrate", "check-cluster", "compare", "launch", "simulate", "supervise")
+@pytest.mark.slow_except("launch", "simulate", "supervise")
 @pytest.mark.parametrize("name", [*(script.name for script in SCRIPTS), *sorted(COMMANDS.keys() - {"train"})])
 def test_help_says_what_it_does_and_an_unknown_option_ends_with_2(name: str) -> None:
     words = [str(PUSHREDUCE), name] if name in COMMANDS else [str(ROOT / "scripts" / name)]

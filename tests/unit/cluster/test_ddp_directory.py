@@ -93,6 +93,7 @@ def random_change(generator, tree):
     )
 
 
+@pytest.mark.slow_except("0-ab")
 @pytest.mark.parametrize(
     ("seed", "names"), [(0, "ab"), (1, "abc"), *(slow(seed, "abc"[: 2 + seed % 2]) for seed in range(2, 12))]
 )
@@ -152,6 +153,7 @@ def test_content_that_a_host_has_does_not_travel_again(start, tmp_path):
     assert os.stat(b / "older/model").st_mtime_ns == os.stat(a / "older/model").st_mtime_ns
 
 
+@pytest.mark.slow
 def test_each_host_sends_a_large_file_at_most_once(start, tmp_path):
     put(tmp_path / "c", {".pushreduceignore": b"not for c"})
     group = start("abc")
@@ -546,6 +548,7 @@ def test_the_next_start_completes_a_copy_that_was_interrupted(start):
     assert a.lines == b.lines == ["b has got 1 file that an unfinished job had left on a"]
 
 
+@pytest.mark.slow_except("in mid-save")
 @pytest.mark.parametrize(("names", "is_waiting"), [("cb", False), ("ab", True)], ids=["lost", "in mid-save"])
 def test_all_hosts_resume_from_the_last_checkpoint_that_is_surely_complete(start, names, is_waiting):
     lose_the_first_host_during_a_copy(start, is_waiting=is_waiting)

@@ -265,6 +265,7 @@ def test_gpu_without_cuda_or_without_gpu(environment: Environment) -> None:
     assert "without NCCL" in environment.plan()
 
 
+@pytest.mark.slow
 def test_nvcc_must_suit_torch_and_is_in_the_key(environment: Environment) -> None:
     environment.gpu(nvcc="13.0")
     assert f"with NCCL (CUDA 13.0 at {environment.directory}/cuda/bin/nvcc)" in environment.plan()

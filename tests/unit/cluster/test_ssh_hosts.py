@@ -160,6 +160,7 @@ def test_a_detour_is_named_with_its_remedy(ports, own_port, advice):
     assert advice in routes.warning()
 
 
+@pytest.mark.slow_except("origin1-*")
 @pytest.mark.parametrize(
     ("origin", "folder", "advice"),
     [

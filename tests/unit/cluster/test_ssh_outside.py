@@ -90,6 +90,7 @@ def test_another_programs_file_beside_a_result_is_neither_fetched_nor_missed(job
     assert job.results.left_on_hosts == []
 
 
+@pytest.mark.slow
 def test_writers_in_compiled_code_are_seen_even_after_the_ranks_have_shut_down(job_on, volume):
     job = job_on("a")
     source = """

@@ -99,6 +99,7 @@ def test_a_file_comes_from_rank_0_or_else_from_the_host_that_was_in_the_job_last
     assert job.results.left_on_hosts == []
 
 
+@pytest.mark.slow_except("a-True", "localhost-False")
 @pytest.mark.parametrize("is_ddp", [True, False])
 @pytest.mark.parametrize("first", ["a", "localhost"])
 def test_each_content_of_a_file_comes_once_even_if_the_fetch_is_repeated(job_on, first, is_ddp):
@@ -295,6 +296,7 @@ def test_a_fetch_that_ends_early_says_where_the_results_are(job_on, monkeypatch,
     assert sorted(path.name for path in Path().iterdir()) == [".pushreduce", "model.pt"]
 
 
+@pytest.mark.slow
 def test_hosts_that_share_a_name_and_a_home_find_their_folders_under_new_addresses(job_on):
     before = {host.facts.folder for host in job_on("pod:1,pod:2").hosts}
     assert len(before) == 2

@@ -158,6 +158,7 @@ def missing_share(compression, weights, noise):
     return SimulatedCluster(len(weights)).run(body)[0]
 
 
+@pytest.mark.slow
 def test_a_rank_with_a_small_part_of_the_batch_keeps_its_error_feedback():
     assert missing_share(compression_of_width(4), [0.1, 1.4, 1.5], noise=0.0) < 0.006
 
