@@ -33,6 +33,7 @@ def train(model, optimizer, steps):
     return nn.utils.parameters_to_vector(model.parameters()).tolist()
 
 
+@pytest.mark.slow_except("*-auto-allreduce")
 @pytest.mark.parametrize(
     ("algorithm", "expected"), [("auto", "allreduce"), ("forecast", "pipesgd"), ("streaming", "localsgd")]
 )

@@ -14,6 +14,8 @@ from pushreduce.engine.worker import build_algorithm
 
 WIDTH, NUM_STEPS = 256, 8
 MODEL_BYTES = 4 * WIDTH**2
+STEP_SECONDS = 0.01
+"""Far longer than a simulated message. In a still longer step, ranks that have finished would form countless groups."""
 
 
 def ring(n):
@@ -64,7 +66,7 @@ def train(algorithm):
     for _ in range(NUM_STEPS):
         algorithm.optimizer.zero_grad()
         algorithm.model(torch.randn(2, WIDTH)).square().mean().backward()
-        algorithm.communicator.clock.sleep(0.0 if algorithm.communicator.is_real else 1.0)
+        algorithm.communicator.clock.sleep(0.0 if algorithm.communicator.is_real else STEP_SECONDS)
         algorithm.step(2)
     return (algorithm.stats.bytes_on_wire - before) / NUM_STEPS / MODEL_BYTES
 

@@ -1,4 +1,4 @@
-"""Loads the Hypothesis profiles, and isolates each test's log handlers and optimizers."""
+"""Loads the Hypothesis profiles, isolates each test's log handlers and optimizers, and spares runs their figure."""
 
 import logging
 import sys
@@ -18,3 +18,13 @@ def _optimizers_of_its_own() -> None:
     """Forgets the optimizers that earlier tests have left open. Accelerate's checks would take them for this test's."""
     if trainers := sys.modules.get("pushreduce.engine.trainers"):
         trainers.optimizers.clear()
+
+
+@pytest.fixture(autouse=True)
+def _runs_without_figure(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leaves out the figure at the end of a run in this process, which may take longer than the run itself.
+
+    The end-to-end tests check that a run draws it, and `cli/test_compare.py` checks the drawing.
+    """
+    if console := sys.modules.get("pushreduce.training.console"):
+        monkeypatch.setattr(console, "draw_curves", lambda *_: None)

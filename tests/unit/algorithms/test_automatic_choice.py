@@ -542,14 +542,13 @@ def test_settings_of_an_algorithm_are_refused():
 
 
 @pytest.fixture
-def without_signals_and_plots(monkeypatch):
+def without_signals(monkeypatch):
     monkeypatch.setattr(
         "pushreduce.simulation.simulated_run.stop_signals.install_signal_flag", lambda *_: lambda: None
     )
-    monkeypatch.setattr("pushreduce.training.console.draw_curves", lambda *_: None)
 
 
-@pytest.mark.usefixtures("without_signals_and_plots", "released_choice_for_muon")
+@pytest.mark.usefixtures("without_signals", "released_choice_for_muon")
 @pytest.mark.slow
 def test_a_run_with_a_choice_for_few_workers_warns_when_it_resumes_on_many(tmp_path):
     command = (
@@ -570,7 +569,7 @@ def test_a_run_with_a_choice_for_few_workers_warns_when_it_resumes_on_many(tmp_p
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("without_signals_and_plots")
+@pytest.mark.usefixtures("without_signals")
 def test_a_run_equals_one_with_the_chosen_options_and_resumes_with_them(tmp_path):
     """The model has BatchNorm, whose statistics the trial steps must not change."""
     common = (

@@ -21,6 +21,7 @@ from pushreduce.training.schedule import build_optimizer
 from pushreduce.training.settings.command_line import parse
 
 
+@pytest.mark.slow_except("*rule0-*", "*rule1-*")
 @pytest.mark.parametrize(
     ("num_workers", "options", "rule", "point"),
     [

@@ -12,7 +12,6 @@ import yaml
 from declared import DECLARED
 from PIL import Image
 
-from experiments.harness.checkout import PUSHREDUCE
 from pushreduce.cli.compare import main
 from pushreduce.training.reporting.curves import draw_curves
 from pushreduce.training.reporting.metrics import MetricsRecord, read_records
@@ -86,9 +85,15 @@ def compare(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str])
     return run
 
 
-def test_differing_settings_come_first_and_common_ones_below(two_runs: list[Path], tmp_path: Path) -> None:
-    command = [sys.executable, PUSHREDUCE, "compare", *two_runs, "--output", tmp_path / "both.png"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+@pytest.fixture
+def without_figure(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pushreduce.training.reporting.curves.draw_comparison", lambda *_: None)
+
+
+def test_differing_settings_come_first_and_common_ones_below(
+    compare: Compare, two_runs: list[Path], tmp_path: Path
+) -> None:
+    done = compare(*two_runs, "--output", tmp_path / "both.png")
     assert done.returncode == 0, done.stderr
     rows = [row.split() for row in done.stdout.splitlines()]
     assert rows[:3] == [
@@ -105,6 +110,7 @@ def test_differing_settings_come_first_and_common_ones_below(two_runs: list[Path
         assert image.format == "PNG"
 
 
+@pytest.mark.usefixtures("without_figure")
 def test_settings_that_a_run_does_not_use_are_not_compared(compare: Compare, tmp_path: Path) -> None:
     every = {"lasgd": {"tau_max": 5}, "sgp": {"tau": 0, "graph": "ring", "num_peers": 1}, "seed": 0}
     overlapped = {**every, "sgp": {**every["sgp"], "tau": 1}}
@@ -125,6 +131,7 @@ def test_settings_that_a_run_does_not_use_are_not_compared(compare: Compare, tmp
     assert "num-peers" not in below
 
 
+@pytest.mark.usefixtures("without_figure")
 def test_measures_and_time_that_differ_are_shown(
     compare: Compare, two_runs: list[Path], tmp_path: Path
 ) -> None:
@@ -139,6 +146,7 @@ def test_measures_and_time_that_differ_are_shown(
     assert lines[2:4] == [["top1-percent-is", "this", "that"], ["time-stretch", "1.0", "4.0"]]
 
 
+@pytest.mark.slow
 def test_a_run_can_be_compared_with_another_of_the_same_name(
     compare: Compare, two_runs: list[Path], tmp_path: Path
 ) -> None:
@@ -194,6 +202,7 @@ def test_curves_of_a_run_of_any_length(num_steps: int, tmp_path: Path) -> None:
             assert image.width > image.height > 500
 
 
+@pytest.mark.slow
 def test_seconds_of_a_simulated_run_are_called_virtual(tmp_path: Path) -> None:
     run, svg = make_run(tmp_path / "run", {"algorithm": "lasgd"}, 9), tmp_path / "curves.svg"
     for environment, expected in (

@@ -425,6 +425,7 @@ def test_outdated_code_ends_the_job_unless_the_rank_already_runs_it(start, tmp_p
         b.pass_gate()
 
 
+@pytest.mark.slow
 def test_a_second_job_replaces_the_code_that_the_first_has_saved(start, tmp_path):
     for version in "12":
         group = start()
@@ -469,6 +470,7 @@ def test_a_record_that_cannot_be_read_is_refused(tmp_path, monkeypatch, line, ca
         record.Record()
 
 
+@pytest.mark.slow
 def test_a_link_to_the_latest_checkpoint_follows_each_job(start, tmp_path):
     for version in ("v1", "v2"):
         group = start()
@@ -537,6 +539,7 @@ def lose_the_first_host_during_a_copy(start, *, is_waiting=False):
     assert b.tree("out/checkpoint-2") == {"rng_1": b"2", "config": b"2"}
 
 
+@pytest.mark.slow
 def test_the_next_start_completes_a_copy_that_was_interrupted(start):
     lose_the_first_host_during_a_copy(start)
     group = start()
@@ -613,6 +616,7 @@ def test_a_call_does_not_wait_for_the_files_that_follow_it(start):
     assert b.tree() == {"before": b"text"}
 
 
+@pytest.mark.slow
 def test_a_host_that_returns_gets_what_the_other_has_done_alone(start):
     group = start()
     a, b = group

@@ -110,6 +110,7 @@ def test_it_says_what_it_found_and_would_do(environment: Environment) -> None:
     assert environment.wheel_dir().parent == environment.cache / "pushreduce"
 
 
+@pytest.mark.slow
 def test_a_cached_wheel_is_used_only_for_the_same_torch(environment: Environment) -> None:
     cached = environment.wheel_dir()
     cached.mkdir()
@@ -258,6 +259,7 @@ def test_a_second_mpi_beside_the_environments_own(environment: Environment) -> N
     assert f"{environment.prefix} already has an MPI" in environment.refused("--mpi", "openmpi")
 
 
+@pytest.mark.slow
 def test_gpu_without_cuda_or_without_gpu(environment: Environment) -> None:
     assert "torch 2.14.1+cpu is built without CUDA" in environment.refused("--gpu")
     environment.torch("2.14.1+cu130", cuda="13.0")

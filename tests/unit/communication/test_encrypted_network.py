@@ -154,6 +154,7 @@ def test_a_host_behind_a_mapped_port_learns_its_entry_and_nothing_is_readable(st
     )
 
 
+@pytest.mark.slow_except("odd1-*")
 @pytest.mark.parametrize(
     ("odd", "message"),
     [

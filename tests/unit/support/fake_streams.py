@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import contextmanager
 from weakref import WeakKeyDictionary
 
@@ -171,7 +172,8 @@ class Memory:
             stream.gpu.peak_bytes = max(stream.gpu.peak_bytes, stream.gpu.num_bytes)
         self.recorded_streams: set[Stream] = set()
         self._accesses: dict[Stream, int] = {}
-        self._by_range: dict[tuple[Stream, int, int, bool], int] = {}
+        self._by_range: dict[Stream, dict[tuple[int, int, bool], int]] = {}
+        """Each stream's last position for a range of addresses and a kind of access, in the order of the positions."""
 
     def access(self, gpu: Gpu, stream: Stream | None, tensor, *, writes: bool) -> None:
         """Checks and records an access by the last operation of `stream`, or by the host if that is None."""
@@ -180,14 +182,24 @@ class Memory:
         first = tensor.data_ptr()  # A parameter has a storage of its own within the flat buffer.
         span = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
         end = first + (span + 1) * tensor.element_size()
-        if not _covers(gpu, stream, self._accesses) and any(
-            (writes or has_written) and start < end and first < stop and not _covers(gpu, stream, {other: at})
-            for (other, start, stop, has_written), at in self._by_range.items()
+        if any(
+            (writes or has_written) and start < end and first < stop
+            for start, stop, has_written in self._unfinished_ranges(gpu, stream)
         ):
             who = "the host" if stream is None else "a stream"
             gpu.faults.append(f"{who} uses memory before another stream is done with it, in {call_site()}")
         if stream is not None:
-            self._accesses[stream] = self._by_range[stream, first, end, writes] = stream.clock[stream]
+            ranges = self._by_range.setdefault(stream, {})
+            ranges.pop((first, end, writes), None)
+            self._accesses[stream] = ranges[first, end, writes] = stream.clock[stream]
+
+    def _unfinished_ranges(self, gpu: Gpu, stream: Stream | None) -> Iterator[tuple[int, int, bool]]:
+        """Yields the accesses that may not have ended, as far as `stream` or the host knows. They are the latest."""
+        for other, ranges in self._by_range.items():
+            for access, position in reversed(ranges.items()):
+                if _covers(gpu, stream, {other: position}):
+                    break
+                yield access
 
     def stop_counting(self) -> None:
         """Takes this allocation out of its GPU's used memory."""

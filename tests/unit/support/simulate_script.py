@@ -1,13 +1,10 @@
 """Runs `pushreduce simulate` in a process of its own."""
 
 import subprocess
-import sys
+
+from experiments.harness.jobs import python
 
 
 def run_script(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "pushreduce", "simulate", *arguments],
-        capture_output=True,
-        text=True,
-        timeout=200,
-    )
+    command = python("-m", "pushreduce", "simulate", *arguments)
+    return subprocess.run(command, capture_output=True, text=True, timeout=200)

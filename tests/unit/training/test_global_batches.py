@@ -44,7 +44,8 @@ FORECAST = "--algorithm pipesgd --forecast --compression 4bit:hadamard"
 
 
 def settings_of(options, folder, slowness=""):
-    emulation = f"--emulated-step-seconds 1 --emulated-rank-slowness {slowness}" * bool(slowness)
+    step = "--emulated-step-seconds 1" * ("--emulated-step-seconds" not in options)
+    emulation = f"{step} --emulated-rank-slowness {slowness}" * bool(slowness)
     return parse([*f"{options} {emulation}".split(), "--run-dir", str(folder / "run")])
 
 
@@ -266,7 +267,8 @@ def test_every_algorithm_uses_every_sample_once(algorithm, used, tmp_path):
     options = (
         f"{IMAGES} --algorithm {algorithm} --global-batch-size 10 --epochs 1 --evaluate-every-epochs 0.3"
     )
-    _, steps = run(options, tmp_path, "1 1 3")
+    # During a longer step, the ranks of P-Reduce that wait for it would form thousands of groups.
+    _, steps = run(f"{options} --emulated-step-seconds 0.01", tmp_path, "1 1 3")
     assert used == ONCE
     assert [sum(each) for each in parts_of(steps)] == [10] * 40
     assert len({tuple(each["learning_rate"] for each in its) for its in steps}) == 1

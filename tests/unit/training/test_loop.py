@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 from small_loop import train
+from torch import nn
 
 from pushreduce import algorithms
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
@@ -26,6 +27,7 @@ from pushreduce.training.settings.run import Settings, run_settings
 from pushreduce.training.settings.training import EmulationSettings, TrainingSettings
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.images.settings import ImageSettings
+from pushreduce.workloads.images.workload import ImageClassification
 from pushreduce.workloads.settings import DataSettings
 
 SETTINGS = run_settings(
@@ -135,12 +137,16 @@ def test_the_moving_average_of_the_consensus_is_evaluated_and_saved(tmp_path, al
 
 
 @pytest.mark.slow
-def test_batch_norm_reestimated_scores_like_the_saved_model(tmp_path):
-    data = replace(SETTINGS.data, model="resnet18-cifar")
+def test_batch_norm_reestimated_scores_like_the_saved_model(tmp_path, monkeypatch):
+    def build_model(self):
+        layers = [nn.Conv2d(3, 4, 3), nn.BatchNorm2d(4), nn.ReLU(), nn.Conv2d(4, 4, 3), nn.BatchNorm2d(4)]
+        return nn.Sequential(*layers, nn.Flatten(), nn.Linear(64, 10))
+
+    monkeypatch.setattr(ImageClassification, "build_model", build_model)
     images = replace(SETTINGS.images, num_synthetic_samples=64)
     training = TrainingSettings(epochs=1.0, checkpoint_every_epochs=1.0, batch_norm="reestimate")
     optimizer = replace(SETTINGS.optimizer, ema_decay=0.9)
-    settings = with_run_dir(tmp_path, data=data, images=images, training=training, optimizer=optimizer)
+    settings = with_run_dir(tmp_path, images=images, training=training, optimizer=optimizer)
     train(SimulatedCluster(2), settings)
     last, sums = last_evaluation_and_score_alone(settings)
     assert last["validation_loss"] == pytest.approx(sums["loss_sum"] / sums["num_samples"], rel=1e-4)

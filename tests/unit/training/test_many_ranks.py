@@ -14,7 +14,6 @@ from pushreduce.cli.simulate import main
 from pushreduce.communication.runtime.health import stop_signals
 from pushreduce.settings.file import to_yaml
 from pushreduce.settings.section import SettingsError, leaves
-from pushreduce.training import console
 from pushreduce.training.adaptation import adapt_to_ranks, without_too_small_batch
 from pushreduce.training.reporting.summary import read_summary, summarise
 from pushreduce.training.schedule import LearningRate
@@ -47,7 +46,6 @@ def plan(options, num_ranks, num_samples=NUM_DIGITS, min_batch_size=8):
 def simulate(tmp_path, monkeypatch, capsys):
     """Returns a function that trains in this process, and returns the output and the summary."""
     monkeypatch.setattr(stop_signals, "install_signal_flag", lambda *_: lambda: None)
-    monkeypatch.setattr(console, "draw_curves", lambda *_: None)
 
     def run(num_workers, options):
         with pytest.raises(SystemExit, match="0"):
@@ -276,14 +274,14 @@ def test_a_limit_without_effect_is_refused(options):
         parse(options.split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_workers", "options"),
     [
         (24, "--model mlp"),
-        *(
-            pytest.param(19, f"--algorithm {each}", marks=pytest.mark.slow)
-            for each in ("lasgd", "sgp", "allreduce")
-        ),
+        (19, "--algorithm lasgd"),
+        (19, "--algorithm sgp --model mlp"),
+        (19, "--algorithm allreduce --model mlp"),
     ],
 )
 def test_the_defaults_learn_on_many_workers(num_workers, options, simulate, tmp_path):
