@@ -237,9 +237,9 @@ is_chosen() { [[ " ${areas[*]} " == *" $1 "* ]]; }
 # that have passed before. One call serves all areas, because each would import the libraries again in every worker, and
 # leave workers idle at its end.
 part_of_files() {
-  local kind=$1 name=$2 area chosen files
+  local kind=$1 name=$2 chosen files
   shift 2
-  chosen=$(for area in "${areas[@]}"; do python tests/areas.py files "$area" "$kind" || exit; done)
+  chosen=$(python tests/areas.py files "${areas[@]}" "$kind")
   [ -n "$chosen" ] || return 0
   mapfile -t files < <(grep -vxF -f "$passed" <<<"$chosen")
   if [ "${#files[@]}" = 0 ]; then
@@ -267,7 +267,8 @@ all_parts_that_wait() {
   local on_transport=(tests/parallel --cluster real --transport)
   if is_chosen ranks; then
     # Each backend has one pass over all tests. Further numbers of ranks repeat only what depends most on that number.
-    local on_four="test_communicator or test_every_algorithm or test_hosts_as_workers or test_locked_vectors or real_ranks"
+    # The word "real" also selects the tests with that mark, some of which need exactly four ranks.
+    local on_four="test_communicator or test_every_algorithm or test_hosts_as_workers or test_locked_vectors or real"
     part_once "ranks: parallel tests, 2 ranks" yielding on_ranks 2 "${on_transport[@]}"
     part_once "ranks: central parallel tests, 4 ranks" yielding on_ranks 4 "${on_transport[@]}" -k "$on_four"
     part_once "ranks: central parallel tests, 1 rank" on_ranks 1 "${on_transport[@]}" -k "test_communicator or equals or real"

@@ -1,7 +1,7 @@
 """Divides the test files into the areas that `scripts/test.sh --all` takes.
 
-python tests/areas.py names [AREA ...]    prints these areas or all of them, and refuses an unknown one
-python tests/areas.py files AREA KIND     prints an area's files of one kind
+python tests/areas.py names [AREA ...]       prints these areas or all of them, and refuses an unknown one
+python tests/areas.py files AREA ... KIND    prints the files of one kind, area by area
 """
 
 from __future__ import annotations
@@ -72,10 +72,10 @@ def area_of(file: str) -> str:
 
 def main(request: str, *words: str) -> None:
     if request == "files":
-        area, kind = words
-        for file in all_files():
-            if area_of(file) == area and first_match(KINDS, file) == kind:
-                print(f"tests/{file}")
+        *chosen, kind = words
+        files = [file for file in all_files() if area_of(file) in chosen and first_match(KINDS, file) == kind]
+        for file in sorted(files, key=lambda file: chosen.index(area_of(file))):
+            print(f"tests/{file}")
         return
     for word in words:
         if word not in AREAS:
