@@ -44,6 +44,7 @@ def code_of_host(folder, changes):
     return found
 
 
+@pytest.mark.slow_except("changes0-*", "changes3-*")
 @pytest.mark.parametrize(
     ("changes", "module"),
     [

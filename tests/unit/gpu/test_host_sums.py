@@ -59,6 +59,7 @@ def compressed(values, name, place, damages=False):
     return zip(*on_hosts(len(values), work, damages), strict=True)
 
 
+@pytest.mark.slow_except("4bit-5-gpu", "bfloat16-4-deferred")
 @pytest.mark.parametrize(
     ("name", "num_ranks", "place"),
     [("3bit:hadamard", 7, "cpu"), ("4bit", 5, "gpu"), ("bfloat16", 4, "deferred"), ("8bit", 4, "pinned")],

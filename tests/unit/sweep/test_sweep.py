@@ -197,6 +197,7 @@ def test_each_option_has_a_column_and_names_stay_text(folder, call, trained):
     assert r"| =a\|\* |" in (folder / "runs/s/results.md").read_text()
 
 
+@pytest.mark.slow_except("settings.yaml-*")
 @pytest.mark.parametrize(
     ("name", "old", "new", "words"),
     [

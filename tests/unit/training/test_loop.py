@@ -371,7 +371,7 @@ def test_checkpoints_by_steps_and_by_time(tmp_path, algorithm, intervals, expect
     assert checkpoint_steps(settings) == expected
 
 
-@pytest.mark.slow_except("allreduce-process", "sgp-process", "adpsgd-process", "lasgd-host")
+@pytest.mark.slow_except("allreduce-process", "lasgd-host")
 @pytest.mark.parametrize(
     ("algorithm", "worker"),
     [*((each, "process") for each in algorithms.specs()), ("lasgd", "host")],

@@ -102,7 +102,7 @@ VARIANTS = {
 }
 
 
-@pytest.mark.slow_except("sgp", "hosts", "divided", "statistics")
+@pytest.mark.slow_except("sgp", "divided")
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_the_weights_and_the_time_are_the_same_for_any_number_of_evaluations(variant, tmp_path):
     rare, often = (

@@ -23,6 +23,7 @@ def backward(model, rows):
     (model(rows) - torch.arange(128)).square().mean().backward()
 
 
+@pytest.mark.slow_except("equal hosts-auto-*", "other host differs-allreduce-*")
 @pytest.mark.parametrize(
     ("algorithm", "settings"), [("allreduce", {"compression": "4bit"}), ("auto", {}), ("forecast", {})]
 )

@@ -177,6 +177,7 @@ def test_the_most_advanced_state_wins_although_hosts_with_empty_disks_have_start
     assert on_hosts(script, "abc") == [True] * 3
 
 
+@pytest.mark.slow_except("finished", "late")
 @pytest.mark.parametrize("first", ["finished", "late", "two late ones"])
 def test_a_host_that_starts_after_the_end_gets_the_model_from_one_that_is_started_again(on_hosts, first):
     def train(communicator, network, saved=None):
@@ -364,6 +365,7 @@ def test_the_parts_of_a_global_batch_follow_the_hosts_that_are_present(on_hosts,
     assert 3200 <= totals[0] < 3200 + 24
 
 
+@pytest.mark.slow_except("whitened scaled")
 @pytest.mark.parametrize("outers", [("whitened", "scaled"), ("scaled", "whitened")], ids=" ".join)
 def test_a_late_host_takes_over_the_outer_step_of_the_job(on_hosts, outers, capsys):
     def script(communicator, network):

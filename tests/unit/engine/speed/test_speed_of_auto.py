@@ -139,6 +139,7 @@ def last_line_of(output):
     return float(found[1]), found[2]
 
 
+@pytest.mark.slow_except("job0-*", "job1-*", "job2-*")
 @pytest.mark.parametrize(
     ("job", "loss"),
     [

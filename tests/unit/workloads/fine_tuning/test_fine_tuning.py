@@ -286,7 +286,7 @@ def test_hosts_with_different_weights_are_refused(folder, tmp_path):
     SimulatedCluster(2).run(body)
 
 
-@pytest.mark.slow_except("llama-lora", "gpt2-fine-tune")
+@pytest.mark.slow_except("llama-lora")
 @pytest.mark.parametrize(("kind", "recipe"), [("llama", "lora"), ("gpt2", "lora"), ("gpt2", "fine-tune")])
 def test_a_resumed_run_is_loaded_by_from_pretrained_and_sends_no_pretrained_weight(kind, recipe, tmp_path):
     base, data = save_model(tmp_path / "base", kind), save_chats(tmp_path / "a.jsonl")
