@@ -18,6 +18,7 @@ from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.algorithms.auto.facts import Job
 from pushreduce.algorithms.base import differing
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.compression.formats import quantised
 from pushreduce.engine.automatic_choice import Takeover
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.speed.meter import SpeedMeter
@@ -55,6 +56,12 @@ WITH_FORECAST = FORECAST.with_settings(compression="4bit:hadamard")
 OFFLOADED = streaming(4, 1, 4, True)
 
 
+def cache_rotations(*_):
+    """These constants are not scaled down, so they must not count for whichever test first needs them."""
+    quantised._constants(torch.float32, CUDA)
+    quantised._rotation(256, torch.float16, CUDA)
+
+
 @pytest.fixture(autouse=True)
 def pieces_in_proportion(monkeypatch):
     for path in PIECES:
@@ -62,6 +69,7 @@ def pieces_in_proportion(monkeypatch):
     monkeypatch.setattr("pushreduce.algorithms.auto.measurement._SAMPLE_COLUMNS", 256)
     # The cached factors must follow the size of the pieces, and must not outlast it.
     monkeypatch.setattr(differing, "_factors", differing._factors.__wrapped__)
+    run_on_fake_gpus(SimulatedCluster(1), cache_rotations)
     gc.disable()  # Memory that only a collection frees could stay for any time.
     yield
     gc.enable()
