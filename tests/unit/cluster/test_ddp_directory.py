@@ -93,6 +93,7 @@ def random_change(generator, tree):
     )
 
 
+@pytest.mark.slow_except("0-ab")
 @pytest.mark.parametrize(
     ("seed", "names"), [(0, "ab"), (1, "abc"), *(slow(seed, "abc"[: 2 + seed % 2]) for seed in range(2, 12))]
 )
@@ -152,6 +153,7 @@ def test_content_that_a_host_has_does_not_travel_again(start, tmp_path):
     assert os.stat(b / "older/model").st_mtime_ns == os.stat(a / "older/model").st_mtime_ns
 
 
+@pytest.mark.slow
 def test_each_host_sends_a_large_file_at_most_once(start, tmp_path):
     put(tmp_path / "c", {".pushreduceignore": b"not for c"})
     group = start("abc")
@@ -423,6 +425,7 @@ def test_outdated_code_ends_the_job_unless_the_rank_already_runs_it(start, tmp_p
         b.pass_gate()
 
 
+@pytest.mark.slow
 def test_a_second_job_replaces_the_code_that_the_first_has_saved(start, tmp_path):
     for version in "12":
         group = start()
@@ -467,6 +470,7 @@ def test_a_record_that_cannot_be_read_is_refused(tmp_path, monkeypatch, line, ca
         record.Record()
 
 
+@pytest.mark.slow
 def test_a_link_to_the_latest_checkpoint_follows_each_job(start, tmp_path):
     for version in ("v1", "v2"):
         group = start()
@@ -535,6 +539,7 @@ def lose_the_first_host_during_a_copy(start, *, is_waiting=False):
     assert b.tree("out/checkpoint-2") == {"rng_1": b"2", "config": b"2"}
 
 
+@pytest.mark.slow
 def test_the_next_start_completes_a_copy_that_was_interrupted(start):
     lose_the_first_host_during_a_copy(start)
     group = start()
@@ -546,6 +551,7 @@ def test_the_next_start_completes_a_copy_that_was_interrupted(start):
     assert a.lines == b.lines == ["b has got 1 file that an unfinished job had left on a"]
 
 
+@pytest.mark.slow_except("in mid-save")
 @pytest.mark.parametrize(("names", "is_waiting"), [("cb", False), ("ab", True)], ids=["lost", "in mid-save"])
 def test_all_hosts_resume_from_the_last_checkpoint_that_is_surely_complete(start, names, is_waiting):
     lose_the_first_host_during_a_copy(start, is_waiting=is_waiting)
@@ -610,6 +616,7 @@ def test_a_call_does_not_wait_for_the_files_that_follow_it(start):
     assert b.tree() == {"before": b"text"}
 
 
+@pytest.mark.slow
 def test_a_host_that_returns_gets_what_the_other_has_done_alone(start):
     group = start()
     a, b = group
