@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
+
+from warm_scripts import warm_launcher
 
 from experiments.harness.checkout import PUSHREDUCE, ROOT, TRAIN
 from experiments.harness.checkout import activated_environment as environment
@@ -35,15 +35,6 @@ IMPATIENT_TRAIN = Path(__file__).with_name("impatient_train.py")
 def warm_training(*options: str) -> list[str]:
     """Returns the command for a rank of src/train.py that starts warm, which saves the time to import torch."""
     return python(str(TRAIN), *options)
-
-
-def warm_launcher(name: str, folder: Path) -> str:
-    """Returns the path of a script that starts horovodrun or torchrun warm. Both of them import torch."""
-    command = python(str(Path(sys.executable).with_name(name)), relays_signals=True)
-    script = folder / name
-    script.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
-    script.chmod(0o755)
-    return str(script)
 
 
 def assert_oracle_agrees(run_dir: Path) -> None:

@@ -4,11 +4,19 @@ import json
 import shutil
 
 import pytest
-from emulated import warm_launcher, warm_training
+from emulated import python, warm_launcher, warm_training
 
 from experiments.slow_links.changing_hosts.train_hosts import TrainHosts, hide_behind_nat
 
 pytestmark = pytest.mark.skipif(not shutil.which("nft"), reason="not installed: nftables")
+
+
+class WarmHosts(TrainHosts):
+    """Hosts that start warm."""
+
+    def _command(self, host: int) -> list[str]:
+        _, *program = super()._command(host)
+        return python(*program)
 
 
 @pytest.mark.slow
@@ -24,7 +32,7 @@ def test_two_hosts_behind_nats_join_one_with_a_mapped_port(own, tmp_path):
     options = (
         f"--algorithm auto --join {router}:40123,node1,node2 --model mlp --optimizer adamw --base-lr 0.04"
     )
-    hosts = TrainHosts(own, [f"{options} --emulated-step-seconds 0.1 --epochs 10"] * 3)
+    hosts = WarmHosts(own, [f"{options} --emulated-step-seconds 0.1 --epochs 10"] * 3)
     for host in range(3):
         hide_behind_nat(own, host) if host else None
     for host in range(3):

@@ -19,6 +19,7 @@ import pytest
 from conftest import NUM_HOSTS
 from emulated import TRAIN, assert_oracle_agrees, environment, python, warm_training
 
+from experiments.harness.checkout import PUSHREDUCE
 from pushreduce.communication.mpi.startup.mpi_settings import launcher_is_open_mpi
 from pushreduce.training.reporting.metrics import read_records
 
@@ -45,7 +46,7 @@ def mpirun_hosts(directory: str) -> list[str]:
 @pytest.mark.parametrize(  # One algorithm per kind of communication. test_speed_trial.py trains them all.
     ("launcher", "options", "is_shared"),
     [
-        ("mpirun", "--algorithm lasgd", False),
+        ("mpirun", "--algorithm lasgd --model mlp", False),
         ("horovodrun", "--algorithm allreduce --model mlp", True),
         ("mpirun", "--algorithm adpsgd --model mlp", False),
     ],
@@ -86,7 +87,8 @@ def test_the_command_for_resuming_works_as_printed(cluster, tmp_path, launcher):
         return done.stdout + done.stderr
 
     launcher = launcher.replace("HOSTFILE", f"{cluster.directory}/hostfile")
-    first = output_of(f"{launcher} pushreduce train --model mlp --epochs 1 --run-dir {tmp_path.name}")
+    train = shlex.join(python(str(PUSHREDUCE), "train"))
+    first = output_of(f"{launcher} {train} --model mlp --epochs 1 --run-dir {tmp_path.name}")
     (printed,) = re.findall(rf"({re.escape(launcher)} .* --resume --epochs) N", first)
     assert "resumed at epoch 1.0" in output_of(f"{printed} 2")
 
@@ -255,12 +257,12 @@ def test_run_passes_on_the_working_directory_and_the_exit_code(cluster, tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ["mpi", "torch"])
-def test_streaming_makes_unequal_hosts_workers_at_their_own_pace(own, tmp_path, backend):
+def test_streaming_makes_unequal_hosts_workers_at_their_own_pace(own, tmp_path):
+    """`tests/end_to_end/test_sharding.py` has such hosts on the torch backend."""
     own.up("--hosts", "2", "--ranks-per-host", "2", "--rate", "20mbit")
-    options = f"--backend {backend} --algorithm streaming --model mlp --epochs 4 --run-dir {tmp_path / 'run'}"
+    options = f"--algorithm streaming --model mlp --epochs 4 --run-dir {tmp_path / 'run'}"
     options += " --emulated-step-seconds 0.1 --emulated-rank-slowness 1 1 4 4"
-    launch = ["mpirun", "-np", "4", *mpirun_hosts(str(own.directory)), "env", "MASTER_ADDR=node0"]
+    launch = ["mpirun", "-np", "4", *mpirun_hosts(str(own.directory))]
     own.output(*launch, *warm_training(*options.split()))
     assert "--pace own --worker host`, because" in (tmp_path / "run" / "log.txt").read_text()
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())

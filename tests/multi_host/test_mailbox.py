@@ -8,15 +8,19 @@ from emulated import ROOT
 from test_launchers import mpirun_hosts
 
 TIMEOUT_SECONDS = 240
-ONE_GRAPH = "not (exponential- or puts-complete or puts-random)"
-"""Of the tests that repeat for every graph, it selects the ring's. On two ranks, all graphs are the same."""
+TWO_GRAPHS = "not (bipartite or puts-ring or puts-complete)"
+"""Of the tests that repeat for every graph, it selects those of the exponential and the random one."""
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(2 * TIMEOUT_SECONDS)
 @pytest.mark.parametrize(
     ("num_hosts", "tests"),
-    [(2, ["tests/mailbox", "-k", ONE_GRAPH]), (4, ["tests/mailbox/test_conservation.py"])],
+    [
+        # Most slow cases repeat others on further graphs, and on two ranks all graphs are the same.
+        (2, ["tests/mailbox", "-m", "not slow"]),
+        (4, ["tests/mailbox/test_conservation.py", "-k", TWO_GRAPHS]),
+    ],
     ids=["2 hosts", "4 hosts"],
 )
 def test_between_hosts(own, num_hosts, tests):

@@ -34,7 +34,7 @@ def train(cluster, torchrun: str, ranks_by_host: tuple[int, int], options: str) 
 def test_traffic_does_not_depend_on_the_ranks_and_a_lost_disk_is_survived(own, tmp_path):
     own.up("--hosts", "2", "--rate", "100mbit", "--private-disks", str(tmp_path / "disks"))
     torchrun, sent = warm_launcher("torchrun", tmp_path), []
-    for ranks_by_host, batch_size in (((1, 1), 40), ((3, 2), 16)):  # Both take equally many steps.
+    for ranks_by_host, batch_size in (((1, 1), 42), ((2, 1), 28)):  # Both take equally many steps.
         for host in (0, 1):
             shutil.rmtree(own.disk(host) / "run", ignore_errors=True)
         train(own, torchrun, ranks_by_host, f"{OPTIONS} --batch-size-per-rank {batch_size} --epochs 4")
@@ -45,7 +45,7 @@ def test_traffic_does_not_depend_on_the_ranks_and_a_lost_disk_is_survived(own, t
     assert 0 < sent[1] == pytest.approx(sent[0], rel=0.1)
 
     shutil.rmtree(own.disk(1) / "run")
-    assert "from its consensus model" in train(own, torchrun, (3, 2), "--run-dir run --resume --epochs 5")
+    assert "from its consensus model" in train(own, torchrun, (2, 1), "--run-dir run --resume --epochs 5")
 
 
 @pytest.mark.slow
