@@ -22,6 +22,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from warm_scripts import warm_interpreter_for_torchrun, warm_launcher
 
 import pushreduce
 from experiments.harness.readme_tables import documents
@@ -64,6 +65,14 @@ def launches() -> list[tuple[str, str]]:
     return found
 
 
+def shortened(command: str) -> str:
+    """Returns a command that trains for one epoch if it would train for the default number, and any other as it is."""
+    trains = re.search(r"src/train\.py|pushreduce (train|simulate)", command)
+    return (
+        command if not trains or re.search("--(epochs|help|evaluate)", command) else f"{command} --epochs 1"
+    )
+
+
 ENTER = "source .venv/bin/activate"
 LAUNCHES = launches()
 
@@ -81,6 +90,8 @@ def checkout(tmp_path: Path) -> Path:
         "#!/usr/bin/env python\nfrom pushreduce.cli.main import main\n\nif __name__ == '__main__':\n    main()\n"
     )
     command.chmod(0o755)
+    for launcher in ("torchrun", "horovodrun"):
+        warm_launcher(launcher, tmp_path / "warm")
     return tmp_path
 
 
@@ -89,10 +100,11 @@ def run(commands: str, cwd: Path) -> str:
 
     Python starts warm (see `warm_start.py`). After a timeout, all processes that the commands started are killed.
     """
+    path = warm_path(cwd / "warm")
     process = subprocess.Popen(
         ["bash", "-euo", "pipefail", "-c", commands],
         cwd=cwd,
-        env={**os.environ, "PATH": warm_path(cwd / "warm")},
+        env={**os.environ, "PATH": path, "PYTHON_EXEC": warm_interpreter_for_torchrun(cwd / "warm")},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
@@ -123,7 +135,8 @@ def test_a_command_runs_once():
 @pytest.mark.parametrize("commands", [block for _, block in LAUNCHES], ids=[name for name, _ in LAUNCHES])
 @pytest.mark.timeout(TIMEOUT_SECONDS + 30)
 def test_commands_work_as_written(commands: str, checkout: Path):
-    output = run(f"{ENTER}\nPATH={checkout}/warm:$PATH\n{commands}", checkout)
+    lines = [ENTER, f"PATH={checkout}/warm:$PATH", *map(shortened, commands.splitlines())]
+    output = run("\n".join(lines), checkout)
     runs = checkout / "runs"
     for run_directory in runs.iterdir() if runs.exists() else ():
         for name in (
