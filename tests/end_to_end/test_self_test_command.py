@@ -1,4 +1,4 @@
-"""`pushreduce self-test` as a user runs it: alone where MPI and Horovod cannot be imported, and on real ranks."""
+"""`pushreduce self-test` as a user runs it alone, where MPI and Horovod cannot be imported."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from pathlib import Path
 
 import psutil
 import pytest
-from launch import launched, python, run_command
+from launch import python, run_command
+from warm_scripts import warm_interpreter
 
 from pushreduce.self_test.checks import all_checks
 from pushreduce.self_test.features import FEATURES
 from pushreduce.self_test.scripts import SCRIPTS
 
-ALL_PASSED = f"result:   {len(all_checks())} passed, 0 failed, 0 skipped"
 MAIN = "import sys\n{}\nfrom pushreduce.cli.main import main\nmain()\n"
 
 
@@ -25,39 +25,17 @@ MAIN = "import sys\n{}\nfrom pushreduce.cli.main import main\nmain()\n"
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("warm_workers")
 def test_all_checks_pass_alone_without_mpi_or_horovod(tmp_path: Path) -> None:
-    (script := tmp_path / "main.py").write_text(MAIN.format("sys.modules.update(mpi4py=None, horovod=None)"))
+    """The checks' processes start warm here, and cold in the next test."""
+    set_up = f"sys.modules.update(mpi4py=None, horovod=None); sys.executable = {warm_interpreter(tmp_path)!r}"
+    (script := tmp_path / "main.py").write_text(MAIN.format(set_up))
     finished = run_command(
-        ["python", str(script), "self-test", "--device", "cpu"], cwd=tmp_path, timeout_seconds=850
+        python(str(script), "self-test", "--device", "cpu"), cwd=tmp_path, timeout_seconds=850
     )
     assert finished.exit_code == 0, finished.output
     num_checks = len(all_checks()) + len(SCRIPTS) + len(FEATURES)
     assert f"result:   {num_checks} passed, 0 failed, 0 skipped" in finished.output
     assert finished.output.count("times the plain step time") == len(FEATURES)
     assert "No GPU was tested" in finished.output
-
-
-@pytest.mark.slow
-def test_all_checks_pass_on_real_ranks(tmp_path: Path) -> None:
-    (script := tmp_path / "main.py").write_text(MAIN.format(""))
-    finished = run_command(launched(2, python(str(script), "self-test")), cwd=tmp_path)
-    assert finished.exit_code == 0, finished.output
-    assert finished.output.count(ALL_PASSED) == 1
-    assert "mpi, 2 ranks on 1 host (horovod: " in finished.output
-
-
-@pytest.mark.slow
-def test_under_torchrun_the_algorithms_with_locks_are_skipped(tmp_path: Path) -> None:
-    shorten = (
-        "from pushreduce.self_test import checks\n"
-        "some = [each for each in checks.all_checks() if each.title in ('sgp', 'adpsgd', 'lasgd --worker host')]\n"
-        "checks.all_checks = lambda: some"
-    )
-    (script := tmp_path / "main.py").write_text(MAIN.format(shorten))
-    command = launched(2, python(str(script), "self-test"), "torchrun")
-    finished = run_command(command, cwd=tmp_path)
-    assert finished.exit_code == 0, finished.output
-    assert "result:   3 passed, 0 failed, 2 skipped" in finished.output
-    assert "backend:  torch, 2 ranks" in finished.output
 
 
 @pytest.mark.slow

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import re
+from types import SimpleNamespace
 
 import pytest
 import torch
+from warm_scripts import warm_interpreter
 
-from pushreduce.self_test import scripts
+from pushreduce.self_test import processes, scripts
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(700), pytest.mark.usefixtures("warm_workers")]
 
@@ -30,9 +32,18 @@ FAULTS = {
 }
 
 
-@pytest.mark.parametrize("script", scripts.SCRIPTS, ids=lambda script: script.module)
-@pytest.mark.parametrize("fault", FAULTS)
-def test_a_fault_fails_the_check(monkeypatch, tmp_path, script, fault) -> None:
+@pytest.mark.parametrize(
+    ("fault", "module"),
+    [
+        # Both scripts train the same model, so a wrong forecast has the same effect in both.
+        ("no_forecast", "ddp_script"),
+        ("forecast_too_far", "trainer_script"),
+        ("ranks_apart", "ddp_script"),
+        ("ranks_apart", "trainer_script"),
+    ],
+)
+def test_a_fault_fails_the_check(monkeypatch, tmp_path, fault, module) -> None:
+    (script,) = (each for each in scripts.SCRIPTS if each.module == module)
     (package := tmp_path / "faulty").mkdir()
     (package / f"{script.module}.py").write_text(
         FAULTY_SCRIPT.format(fault=FAULTS[fault], module=script.module)
@@ -40,6 +51,7 @@ def test_a_fault_fails_the_check(monkeypatch, tmp_path, script, fault) -> None:
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     monkeypatch.setattr(scripts, "__package__", package.name)
+    monkeypatch.setattr(processes, "sys", SimpleNamespace(executable=warm_interpreter(tmp_path)))
     result = scripts.check_script(script, torch.device("cpu"))
     assert result.verdict == "FAILED"
     if (fault, script.module) == ("ranks_apart", "trainer_script"):
