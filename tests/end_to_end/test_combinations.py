@@ -8,7 +8,7 @@ from itertools import combinations
 import pytest
 from launch import ROOT, launched, python, start_command
 from ports import reserve_port
-from test_sharding import ENVIRONMENT, PROGRAMS, command_on, succeed
+from sharded_jobs import ENVIRONMENT, PROGRAMS, command_on, succeed
 
 ROWS = {
     "Streaming Local SGD": {
@@ -32,11 +32,12 @@ COLUMNS = {
     "Compression": {"compression": "bfloat16"},
     "Offloading": {"offload": True},
 }
+SOURCES = ["prepare", "sampler"]
 PROGRAM = str(PROGRAMS / "combinations.py")
 
 
 def read_table():
-    """Returns the options of each job, and the result that the manual promises."""
+    """Returns the result that the manual promises for each row with each of its columns."""
     _, section = (ROOT / "docs" / "slowest_links.md").read_text().split("\n## What combines with what\n")
     lines = [each for each in section.splitlines() if each.startswith("| ")]
     assert re.findall(r"\[(.*?)\]", lines[0]) == list(COLUMNS)
@@ -45,18 +46,29 @@ def read_table():
         for column, answer in zip(COLUMNS, answers, strict=True):
             cells[row, column] = {"yes": "trained", "no": "refused"}[answer]
     assert {row for row, _ in cells} == set(ROWS)
-    cells |= {("Streaming Local SGD", *each): "trained" for each in (*combinations(COLUMNS, 2), COLUMNS)}
+    return cells | {
+        ("Streaming Local SGD", *each): "trained" for each in (*combinations(COLUMNS, 2), COLUMNS)
+    }
+
+
+def sources_of(row, columns):
+    """Returns the sources of batches for a cell. They alternate, so that each row and each column has both."""
+    if len(columns) == len(COLUMNS):
+        return SOURCES
+    position = list(ROWS).index(row) + sum(map(list(COLUMNS).index, columns))
+    return [SOURCES[position % len(SOURCES)]]
+
+
+def cells_of(source, *, joins):
+    """Returns the options and the promised result of each job of one launch."""
     return {
         ", ".join((row, *columns)): (
             ROWS[row] | {name: each for column in columns for name, each in COLUMNS[column].items()},
             result,
         )
-        for (row, *columns), result in cells.items()
+        for (row, *columns), result in read_table().items()
+        if ("Join" in columns) == joins and source in sources_of(row, columns)
     }
-
-
-def cells_that_join(joins):
-    return {title: each for title, each in read_table().items() if ("join" in each[0]) == joins}
 
 
 def assert_results(output, cells):
@@ -66,17 +78,17 @@ def assert_results(output, cells):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("source", ["prepare", "sampler"])
+@pytest.mark.parametrize("source", SOURCES)
 def test_the_cells_with_fixed_hosts(source, tmp_path):
-    cells = cells_that_join(False)
+    cells = cells_of(source, joins=False)
     (tmp_path / "jobs.json").write_text(json.dumps({title: each[0] for title, each in cells.items()}))
     assert_results(succeed(command_on("2,1", PROGRAM, "jobs.json", source), tmp_path), cells)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("source", ["prepare", "sampler"])
+@pytest.mark.parametrize("source", SOURCES)
 def test_the_cells_with_hosts_that_come_and_go(source, tmp_path):
-    cells, jobs = cells_that_join(True), {}
+    cells, jobs = cells_of(source, joins=True), {}
     for title, (options, _) in cells.items():
         jobs[title] = options | {"join": [f"localhost:{reserve_port()}" for _ in range(2)]}
     (tmp_path / "jobs.json").write_text(json.dumps(jobs))
