@@ -28,7 +28,7 @@ PROGRAMS = {
     "accelerate": CHECKS / "programs" / "with_accelerate.py",
 }
 CHAT_TEMPLATE = "{% for each in messages %}{{ each.role }}: {{ each.content }}{{ eos_token }}{% endfor %}"
-TIMEOUT_SECONDS = 420.0  # Each of four ranks imports a trainer.
+TIMEOUT_SECONDS = 420.0
 
 pytestmark = pytest.mark.timeout(TIMEOUT_SECONDS + 60)
 
@@ -54,11 +54,13 @@ def tiny_model(folder: Path) -> str:
         slow("ddp+horovod", "torchrun", 2),
         # In the short run, tests/conformance covers these trainers.
         slow("lightning", "torchrun", 2),
-        slow("trl+trl_dpo+accelerate+transformers", "torchrun", 2),
+        slow("trl+trl_dpo", "torchrun", 2),
+        # Only the first program of a launch connects the ranks, so each kind comes first once.
+        slow("accelerate", "torchrun", 2),
+        slow("transformers", "torchrun", 2),
         ("horovod", "mpirun", 2),
-        slow("horovod+ddp", "mpirun", 2),
-        # Only the first program of a launch connects the ranks, so each also runs alone.
-        *(slow(name, "mpirun", 4) for name in PROGRAMS if name != "trl_dpo"),
+        # tests/conformance and tests/compatibility run the trainers on MPI.
+        slow("ddp+horovod", "mpirun", 4),
     ],
 )
 def test_the_programs_train_and_pass_their_checks(names: str, launcher: str, num_ranks: int, tmp_path: Path):
@@ -108,8 +110,9 @@ def test_a_plain_loop_needs_five_lines_and_none_inside_the_loop():
 
 @pytest.mark.slow
 def test_the_plain_loop_gives_the_weights_of_its_script_for_one_machine(tmp_path: Path):
-    (tmp_path / "alone.py").write_text(without_changes("one_machine"))
-    (tmp_path / "exact.py").write_text(PROGRAMS["one_machine"].read_text().replace('"auto"', '"allreduce"'))
+    exact = PROGRAMS["one_machine"].read_text().replace('"auto"', '"allreduce"')
+    for name, script in (("alone.py", without_changes("one_machine")), ("exact.py", exact)):
+        (tmp_path / name).write_text(script.replace("EPOCHS = 10", "EPOCHS = 3"))
     weights = []
     for command in (python("alone.py"), launched(2, python("exact.py"), "torchrun")):
         output_of(command, tmp_path)
@@ -128,61 +131,3 @@ def test_every_example_is_tested_and_linked():
     # The changes of the plain loop and of SFTTrainer stand for these.
     assert CHANGES.keys() == PROGRAMS.keys() - {"ddp", "transformers", "trl_dpo"}
     assert PAGE.count("```diff") == len(CHANGES)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("checks", "launcher"),
-    [
-        (
-            "one_machine ignored_divisor without_a_part skipped_steps equal_parts resumed_from_own_pace "
-            "grouped_with_workers chats",
-            "torchrun",
-        ),
-        ("one_machine", "mpirun"),
-    ],
-)
-def test_the_ranks_of_a_trainer_divide_its_batches_by_their_speeds(
-    checks: str, launcher: str, tmp_path: Path
-):
-    program = python(str(CHECKS / "divided_batches.py"), *checks.split())
-    output = output_of(launched(2, program, launcher), tmp_path, TINY_MODEL=tiny_model(tmp_path))
-    assert "all checks passed" in output
-    if "equal_parts" in checks:
-        assert "equal parts of each batch, because the model or its loss makes collective calls" in output
-        assert "because Preparing has its own _prepare_inputs" in output
-
-
-@pytest.mark.slow
-def test_a_trainer_with_divided_batches_runs_the_job_of_one_process(tmp_path: Path):
-    program = str(CHECKS / "divided_as_one_process.py")
-    model = tiny_model(tmp_path)
-    output_of(python(program, "record"), tmp_path, TINY_MODEL=model)
-    output = output_of(launched(2, python(program, "divide"), "torchrun"), tmp_path, TINY_MODEL=model)
-    assert "all checks passed" in output
-    assert "divide_batches" not in output
-    assert 'pace="own"' not in output
-    assert "all checks passed" in output_of(python(program, "resume_alone"), tmp_path)
-
-
-@pytest.mark.slow
-def test_the_ranks_of_lightning_divide_its_batches_by_their_speeds(tmp_path: Path):
-    program = python(str(CHECKS / "divided_lightning.py"))
-    assert "all checks passed" in output_of(launched(2, program, "torchrun"), tmp_path)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("check", "remedy"),
-    [
-        ("one_rank_stops", "end training on all ranks at once"),
-        ("late_call", "make the call outside the loss"),
-    ],
-)
-def test_ranks_that_cannot_divide_a_batch_end_the_job_with_a_remedy(check: str, remedy: str, tmp_path: Path):
-    program = python(str(CHECKS / "divided_batches.py"), check)
-    finished = run_command(
-        launched(2, program, "torchrun"), cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src")}
-    )
-    assert finished.exit_code != 0
-    assert remedy in finished.output

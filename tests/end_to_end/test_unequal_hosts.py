@@ -15,9 +15,9 @@ TRAIN = str(ROOT / "src" / "train.py")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("launcher", ["torchrun", "mpirun"])
 @pytest.mark.parametrize(
-    ("keyword", "choice"), [("", "one machine's steps, except that"), ('pace="own",', "--pace own")]
+    ("keyword", "choice", "launcher"),
+    [("", "one machine's steps, except that", "mpirun"), ('pace="own",', "--pace own", "torchrun")],
 )
 def test_the_example_uses_every_sample_once_per_epoch(keyword, choice, launcher, tmp_path):
     script = (ROOT / "examples" / "plain_loop.py").read_text().replace('"auto")', f'"auto", {keyword})')

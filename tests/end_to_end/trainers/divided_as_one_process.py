@@ -192,8 +192,10 @@ def compare(name, trainer):
 
 
 def train_all():
+    read_later = {"drop_last", *dict(RESUMED)}
     for name, case in CASES.items():
-        yield name, run(build(f"{PHASE}/{name}", **case))
+        # A checkpoint takes longer than a step.
+        yield name, run(build(f"{PHASE}/{name}", save_steps=1 if name in read_later else 4, **case))
     yield "dpo", run(build_dpo())
 
 
