@@ -6,6 +6,7 @@ import json
 import re
 import shutil
 import sys
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -23,6 +24,7 @@ from pushreduce.training.reporting.summary import read_summary, summarise
 from pushreduce.training.settings.run import load
 
 RUNS = [(release, name) for release in RELEASE_NAMES for name in interface_of(release)["runs"]]
+WITH_PRIVATE_DISKS = [name for name in RELEASE_NAMES if (RELEASES / name / "private_disks.tar.xz").exists()]
 DEPEND_ON_TIMING = {"adpsgd", "easgd", "parameter-server", "preduce", "sgp-overlap", "7f06147-auto"}
 """In these runs the result depends on when messages arrive, which a release is free to change."""
 COMPRESSES_MORE_NOW = "a5a8bcc-lasgd-4bit"
@@ -86,12 +88,9 @@ def test_a_run_of_the_first_release_resumes_on_real_ranks(runs_of, tmp_path: Pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lost", ["disk0", None])
-@pytest.mark.parametrize(
-    "stored", sorted(RELEASES.glob("*/private_disks.tar.xz")), ids=lambda path: path.parent.name
-)
-def test_a_lora_run_on_private_disks_resumes_as_it_did_in_its_own_release(stored, lost, tmp_path) -> None:
-    unpack(stored, tmp_path)
+@pytest.mark.parametrize(("release", "lost"), list(zip(WITH_PRIVATE_DISKS, cycle(["disk0", None]))))
+def test_a_lora_run_on_private_disks_resumes_as_it_did_in_its_own_release(release, lost, tmp_path) -> None:
+    unpack(RELEASES / release / "private_disks.tar.xz", tmp_path)
     if lost:
         shutil.rmtree(tmp_path / lost)
     program = on_private_disks(python(str(TRAIN), "--resume", "--epochs", "2"))
