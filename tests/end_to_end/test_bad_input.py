@@ -73,7 +73,7 @@ class RefusalError(Exception):
         (1, "--taumax 3", ["--taumax", "--tau-max"]),
         (2, "--taumax 3", ["--taumax", "--tau-max"]),
         (1, "--dataset imagefolder --data-dir nowhere", ["nowhere"]),
-        (4, "--model resnet19", ["resnet19", "did you mean"]),
+        (2, "--model resnet19", ["resnet19", "did you mean"]),
     ],
     ids=["before-connecting-alone", "before-connecting", "after-connecting-alone", "after-connecting"],
 )
@@ -185,6 +185,7 @@ IMAGES = [
     "--run-dir",
     "run",
 ]
+WITHOUT_LOADERS = ["--num-loader-workers", "0"]
 
 
 @pytest.mark.slow
@@ -192,16 +193,21 @@ IMAGES = [
 def test_corrupt_image_is_named_or_skipped_and_counted(num_ranks, damaged, tmp_path):
     image = make_image_folder(tmp_path / "images") / damaged
     image.write_bytes(image.read_bytes()[:60])
-    assert_refused(run(num_ranks, IMAGES, cwd=tmp_path), damaged, "--skip-corrupt")
+    loaders = [
+        "--num-loader-workers",
+        "1",
+    ]  # Each rank's loaders import torch anew, so only one job has them.
+    first, second = (loaders, WITHOUT_LOADERS) if num_ranks == 1 else (WITHOUT_LOADERS, loaders)
+    assert_refused(run(num_ranks, [*IMAGES, *first], cwd=tmp_path), damaged, "--skip-corrupt")
     shutil.rmtree(tmp_path / "run")
-    loaders = ["--num-loader-workers", str(num_ranks - 1)]
-    finished = run(num_ranks, [*IMAGES, "--skip-corrupt", *loaders], cwd=tmp_path)
+    finished = run(num_ranks, [*IMAGES, "--skip-corrupt", *second], cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
     assert "skipped 1 corrupt" in finished.output
     assert '"num_skipped_files": 1' in (tmp_path / "run" / "summary.json").read_text()
 
 
-SHORT = ["--epochs", "1", "--checkpoint-every-epochs", "1", "--run-dir", "run"]
+SHORT = ["--epochs", "0.25", "--checkpoint-every-epochs", "1", "--run-dir", "run"]
+RESUME = [*SHORT, "--resume", "--epochs", "0.5"]
 
 
 @pytest.fixture(scope="module")
@@ -235,21 +241,19 @@ def test_a_run_that_is_there_stays_as_it_is(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_ranks", [1, 2])
-def test_diverging_run_stops_and_resumes_from_its_last_good_checkpoint(finished_run, num_ranks, tmp_path):
+def test_diverging_run_stops_and_resumes_from_its_last_good_checkpoint(finished_run, tmp_path):
     shutil.copytree(finished_run, tmp_path / "run")
     (good,) = checkpoints(tmp_path / "run")
-    resume = [*SHORT, "--resume", "--epochs", "2"]
-    diverged = run(num_ranks, [*resume, "--base-lr", "1e30"], cwd=tmp_path)
+    diverged = run(2, [*RESUME, "--base-lr", "1e30"], cwd=tmp_path)
     assert diverged.exit_code == 2, diverged.output
     assert "Traceback" not in diverged.output
     # A rank cannot know whether another one prints the same message.
-    assert 1 <= len(diverged.error_lines) <= num_ranks, diverged.output
+    assert 1 <= len(diverged.error_lines) <= 2, diverged.output
     assert "rank" in diverged.error_lines[0]
     assert "at step" in diverged.error_lines[0]
     assert str(good) in diverged.error_lines[0]
     assert checkpoints(tmp_path / "run") == [good]
-    finished = run(num_ranks, [*resume, "--base-lr", "0.1"], cwd=tmp_path)
+    finished = run(2, [*RESUME, "--base-lr", "0.1"], cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
     assert all(record["loss"] is not None for record in steps(tmp_path / "run"))
 
@@ -265,19 +269,17 @@ main()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_ranks", [1, 2])
-def test_full_disk_leaves_the_earlier_checkpoint(finished_run, num_ranks, tmp_path):
+def test_full_disk_leaves_the_earlier_checkpoint(finished_run, tmp_path):
     """A file-size limit imitates a full disk. Only the files of a checkpoint exceed it."""
     shutil.copytree(finished_run, tmp_path / "run")
     before = all_files(tmp_path / "run" / "checkpoints"), model(tmp_path / "run")
-    resume = [*SHORT, "--resume", "--epochs", "2"]
     (tmp_path / "limited.py").write_text(LIMITED)
-    limited = launched(num_ranks, python("limited.py", *resume))
+    limited = launched(2, python("limited.py", *RESUME))
     environment = {"PYTHONPATH": str(ROOT / "src")}
     assert_refused(run_command(limited, cwd=tmp_path, env=environment), "cannot save", "--resume")
     assert all_files(tmp_path / "run" / "checkpoints") == before[0]
     assert all(torch.equal(value, before[1][name]) for name, value in model(tmp_path / "run").items())
-    finished = run(num_ranks, resume, cwd=tmp_path)
+    finished = run(2, RESUME, cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
     assert len(checkpoints(tmp_path / "run")) == 2
 

@@ -11,6 +11,7 @@ import sys
 import pytest
 
 from experiments.harness.checkout import ROOT, activated_environment
+from experiments.harness.jobs import python
 from experiments.speed.benchmark import workbench
 from experiments.speed.benchmark.main import PACKAGE
 
@@ -56,7 +57,9 @@ def test_piece(tmp_path, piece, num_ranks, num_figures):
     counts = ["--pairs=2", "--steps=1", "--warm-up=1", "--algorithm=allreduce", f"--directory={tmp_path}"]
     if piece == "checks":
         counts += ["--model=resnet18", "--batch-size=2"]
-    program = [sys.executable, "-m", f"{PACKAGE}.{piece}", *counts]
+    words = ["-m", f"{PACKAGE}.{piece}", *counts]
+    # A fork would inherit the peak of the server's memory.
+    program = [sys.executable, *words] if piece == "memory" else python(*words)
     output = output_of(program if num_ranks == 1 else ["mpirun", "-np", str(num_ranks), *program])
     figures = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
     assert len(figures) == num_figures

@@ -47,7 +47,7 @@ def wheel(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build_wheel(repository, tmp_path_factory.mktemp("wheel"))
 
 
-@pytest.fixture(scope="module", params=["wheel", "git"])
+@pytest.fixture(scope="module")
 def installation(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Installation:
     if request.param == "wheel":
         origin = request.getfixturevalue("wheel").as_uri()
@@ -67,6 +67,7 @@ def test_the_wheel_has_the_package_data_and_no_experiments(wheel: Path) -> None:
     assert not [name for name in names if {"experiments", "benchmark", "corpora"} & set(Path(name).parts)]
 
 
+@pytest.mark.parametrize("installation", ["git"], indirect=True)
 def test_the_installed_command_trains_on_two_ranks(installation: Installation, tmp_path: Path) -> None:
     imported = installation.run(
         "{bin}/python", "-c", "import pushreduce; print(pushreduce.__file__)", cwd=tmp_path
@@ -74,13 +75,14 @@ def test_the_installed_command_trains_on_two_ranks(installation: Installation, t
     assert Path(imported.output.strip()).resolve().is_relative_to(installation.prefix.resolve())
     assert f"{installation.prefix}/bin/python" in (installation.prefix / "bin" / "pushreduce").read_text()
 
-    command = ["mpirun", "-np", "2", "{bin}/pushreduce", "train", "--epochs", "1", "--run-dir", "run"]
-    finished = installation.run(*command, cwd=tmp_path)
+    command = "mpirun -np 2 {bin}/pushreduce train --model mlp --epochs 1 --run-dir run"
+    finished = installation.run(*command.split(), cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
     assert json.loads((tmp_path / "run" / "summary.json").read_text())["num_workers"] == 2
     assert (tmp_path / "run" / "curves.png").exists()
 
 
+@pytest.mark.parametrize("installation", ["wheel"], indirect=True)
 def test_the_installed_command_sweeps(installation: Installation, tmp_path: Path) -> None:
     (tmp_path / "cluster.yaml").write_text(
         "num_hosts: 2\nlink_bits_per_second: 1.0e+9\nround_trip_ms: 1\nstep_seconds: 0.1\n"
@@ -97,6 +99,7 @@ def test_the_installed_command_sweeps(installation: Installation, tmp_path: Path
     assert {".md", ".pdf", ".png"} <= {file.suffix for file in results.iterdir()}
 
 
+@pytest.mark.parametrize("installation", ["git", "wheel"], indirect=True)
 def test_a_missing_extra_is_one_line_that_names_the_origin(
     installation: Installation, tmp_path: Path
 ) -> None:

@@ -39,22 +39,10 @@ def test_an_orderly_end(tmp_path, ending):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("ending", "expected"),
-    [
-        ("if last: raise ZeroDivisionError", "ZeroDivisionError"),
-        (
-            "if last: mailbox._memory.set_counter = lambda *_: 1 / 0; mailbox._publish_empty(0, 0, (0, 0))",
-            "ZeroDivisionError",
-        ),
-        ("if last: import os; os.kill(os.getpid(), 9)", ""),
-        ("if last: sys.exit(3)", "another rank has ended"),
-    ],
-    ids=["exception", "exception in the helper thread", "killed", "exits"],
-)
-def test_all_ranks_exit_when_one_fails(tmp_path, ending, expected):
+def test_all_ranks_exit_when_one_exits_early(tmp_path):
+    """`test_sgp_faults.py` also has a rank that is killed, and exceptions in the main and the helper thread."""
     waiting = "mailbox.wait(lambda: False, -1, print)"
     # The ranks start cold, because the launcher may have to terminate them.
-    finished = run(tmp_path, f"{ending}\n{waiting}\n", is_cold=True)
+    finished = run(tmp_path, f"if last: sys.exit(3)\n{waiting}\n", is_cold=True)
     assert finished.exit_code != 0
-    assert expected in finished.output
+    assert "another rank has ended" in finished.output

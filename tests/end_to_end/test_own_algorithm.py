@@ -9,7 +9,7 @@ import pytest
 import torch
 from launch import PUSHREDUCE, ROOT, TRAIN, launched, python, run, run_command
 
-OPTIONS = "--algorithm bmuf.py --block-steps 4 --block-lr 0.8 --schedule constant".split()
+OPTIONS = "--algorithm bmuf.py --block-steps 4 --block-lr 0.8 --schedule constant --model mlp".split()
 SCRIPT = """
 import torch, pushreduce, bmuf
 from pushreduce import algorithms

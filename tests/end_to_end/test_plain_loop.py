@@ -41,12 +41,14 @@ def _one_thread() -> Iterator[None]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("algorithm", "schedule"), [("lasgd", "cosine"), ("allreduce", "step")])
-def test_one_worker_is_a_plain_loop(algorithm, schedule, tmp_path):
+@pytest.mark.parametrize(
+    ("algorithm", "schedule", "model_name"), [("lasgd", "cosine", "cnn"), ("allreduce", "step", "mlp")]
+)
+def test_one_worker_is_a_plain_loop(algorithm, schedule, model_name, tmp_path):
     arguments = ARGUMENTS.format(schedule=schedule).split()
     if schedule == "step":
         arguments += ["--decay-epochs", "1", "1.5"]
-    finished = run(1, [*arguments, "--algorithm", algorithm], cwd=tmp_path)
+    finished = run(1, [*arguments, "--algorithm", algorithm, "--model", model_name], cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
 
     settings = load(tmp_path / "run" / "settings.yaml")

@@ -20,7 +20,8 @@ COMMON = ["--epochs", "1", "--evaluate-every-epochs", "1", "--trace", "--run-dir
 RUNS = {  # Each run has a number of ranks and its options.
     "allreduce": (
         2,
-        "--algorithm allreduce --optimizer adam --base-lr 0.01 --max-grad-norm 1 --no-decay-norms-and-biases",
+        "--algorithm allreduce --optimizer adam --base-lr 0.01 --max-grad-norm 1 --no-decay-norms-and-biases "
+        "--epochs 0.5",
     ),
     "lasgd": (
         2,
@@ -31,7 +32,7 @@ RUNS = {  # Each run has a number of ranks and its options.
         "--algorithm sgp --tau 1 --allreduce-warmup-steps 3 --no-decay-norms-and-biases "
         "--mixup-alpha 0.2 --cutmix-alpha 1 --model mlp",
     ),
-    "one worker, float32": (1, "--algorithm allreduce --warmup-epochs 0.5"),
+    "one worker, float32": (1, "--algorithm allreduce --warmup-epochs 0.5 --model mlp"),
     "hosts as workers": (2, "--algorithm lasgd --worker host --model mlp"),
     "mass kept back": (3, "--algorithm sgp --tau 1 --biased --slot-patience-seconds 0 --model mlp"),
 }

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from launch import ROOT, run, run_command
+from launch import ROOT, python, run, run_command
 from run_files import checkpoints, losses, make_image_folder, model, steps
 
 NUM_COMPARED = 20
@@ -28,9 +28,10 @@ COMMON = [
     "run",
 ]
 AUGMENTED = (
-    "--dataset imagefolder --data-dir images --image-size 12 --batch-size-per-rank 2 --model resnet18-cifar "
-    "--algorithm allreduce"
+    "--dataset imagefolder --data-dir images --image-size 12 --batch-size-per-rank 2 --algorithm allreduce "
+    "--model shufflenet_v2_x0_5 --num-loader-workers 0"
 )
+"""That is torchvision's smallest model with BatchNorm."""
 RUNS = {
     "lasgd-1": (1, "--algorithm lasgd --model mlp"),
     "images-1": (1, AUGMENTED),
@@ -155,11 +156,12 @@ def test_a_finished_run_is_trained_for_longer(undisturbed, tmp_path):
 def test_the_printed_command_extends_the_run(command, printed, tmp_path):
     """`test_signals.py` runs the command that `src/train.py` prints."""
     env = {"PYTHONPATH": str(ROOT / "src")}
-    start = f"python -m pushreduce {command} --model mlp --epochs 1 --run-dir run"
-    first = run_command(start.split(), cwd=tmp_path, env=env)
+    start = f"-m pushreduce {command} --model mlp --epochs 1 --run-dir run"
+    first = run_command(python(*start.split()), cwd=tmp_path, env=env)
     assert first.exit_code == 0, first.output
     (offered,) = (line.strip() for line in first.output.splitlines() if "--resume" in line)
     assert offered.startswith(f"{printed} --run-dir ")
-    second = run_command(shlex.split(offered.replace("--epochs N", "--epochs 2")), cwd=tmp_path, env=env)
+    _, *program = shlex.split(offered.replace("--epochs N", "--epochs 2"))
+    second = run_command(python(*program), cwd=tmp_path, env=env)
     assert second.exit_code == 0, second.output
     assert "resumed at epoch 1." in second.output

@@ -32,7 +32,7 @@ def train_once(tmp_path_factory) -> Callable[[str], Trained]:
     def train(name: str) -> Trained:
         launcher, arguments = RUNS[name]
         cwd = tmp_path_factory.mktemp(name)
-        finished = run(NUM_RANKS, [*COMMON, *arguments.split()], cwd=cwd, launcher=launcher)
+        finished = run(NUM_RANKS, [*COMMON, "--model", "mlp", *arguments.split()], cwd=cwd, launcher=launcher)
         assert finished.exit_code == 0, finished.output
         return cwd / "run", finished
 
@@ -60,7 +60,7 @@ def test_it_trains_and_counts(train_once, name):
 @pytest.mark.slow
 def test_evaluating_the_model_file_gives_the_summary_s_top1(train_once, tmp_path):
     directory, _ = train_once("overlap-bfloat16")
-    finished = run(1, ["--evaluate", str(directory / "model.pt")], cwd=tmp_path)
+    finished = run(1, ["--model", "mlp", "--evaluate", str(directory / "model.pt")], cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
     summary = json.loads((directory / "summary.json").read_text())
     assert re.findall(r"top-1 ([\d.]+) %", finished.output) == [f"{summary['top1_percent']:.2f}"]

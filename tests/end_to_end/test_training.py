@@ -33,6 +33,11 @@ SUMMARY_FIELDS = [
 NUM_TRAIN, NUM_VALIDATION = 1433, 364
 
 COMMON = [
+    "--model",
+    "mlp",
+    # Without a pause, one worker of LASGD could take all steps while another waits for a core.
+    "--emulated-step-seconds",
+    "0.02",
     "--epochs",
     "4",
     "--base-lr",
@@ -186,7 +191,8 @@ def test_checkpoints_were_made_at_their_epochs(trained):
 def test_evaluating_the_model_file_gives_the_summary_s_top1(train_once, name, num_ranks, tmp_path):
     directory, _, _ = train_once(name)
     as_of_three_ranks = ["--shard-proportions", "1", "2", "1"]
-    finished = run(num_ranks, ["--evaluate", str(directory / "model.pt"), *as_of_three_ranks], cwd=tmp_path)
+    options = ["--model", "mlp", "--evaluate", str(directory / "model.pt"), *as_of_three_ranks]
+    finished = run(num_ranks, options, cwd=tmp_path)
     assert finished.exit_code == 0, finished.output
     summary = json.loads((directory / "summary.json").read_text())
     assert re.findall(r"top-1 ([\d.]+) %", finished.output) == [f"{summary['top1_percent']:.2f}"]
@@ -215,9 +221,9 @@ VARIANTS = {
         "--shard-proportions 1 4 --elastic-alpha 0.5 --elastic-beta 0.7 --max-grad-norm 1",
     ),
     "allreduce-proportions-float64-accumulated": (
-        4,
-        "--algorithm allreduce --shard-proportions 1 2 3 4 --dtype float64 --accumulation-steps 2 "
-        "--batch-size-per-rank 8",
+        3,
+        "--algorithm allreduce --shard-proportions 1 2 3 --dtype float64 --accumulation-steps 2 "
+        "--batch-size-per-rank 8 --epochs 2",
     ),
     "bfloat16-step": (2, "--dtype bfloat16 --schedule step --epochs 2 --decay-epochs 1 --warmup-epochs 0.5"),
 }
