@@ -45,6 +45,7 @@ def stored_as(name: str) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("program", paths, ids=lambda path: f"{path.parents[1].name}-{path.stem}")
 
 
+@pytest.mark.slow
 @stored_as("documented_script.py")
 def test_programs_that_use_an_algorithm_directly(program: Path, tmp_path: Path) -> None:
     output = run_in_one_launch([program], tmp_path)

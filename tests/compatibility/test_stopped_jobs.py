@@ -47,11 +47,8 @@ Only their progress and their use of the data are compared. The cases that coast
 """
 FIRST, *LATER = [name for name in RELEASE_NAMES if (RELEASES / name / "stopped_jobs.tar.xz").exists()]
 """The jobs of later releases are all slow tests, and need never repeat weights that depend on the timing."""
-SHORT_RUNS = "pace/own join/own join/alone qlora/own fsdp/unsharded"
-SHORT_STATES = (
-    "whitened/own whitened/consensus whitened/distributed offload-low-memory/own pace/own pace-auto/own join/own "
-    "join/distributed join/coasting qlora/own"
-)
+SHORT_RUNS = "pace/own join/own fsdp/unsharded"
+SHORT_STATES = "whitened/consensus offload-low-memory/own pace-auto/own join/distributed qlora/own"
 
 
 class Stored:
@@ -132,7 +129,8 @@ def test_a_script_resumes(name: str, stored: Stored, monkeypatch) -> None:
     stored.assert_reached(f"states/{name}", resume_state(stored.program, name))
 
 
-@pytest.mark.parametrize("case", slow_except(["offload", "offload-low-memory", "whitened"], "offload"))
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["offload", "offload-low-memory", "whitened"])
 def test_a_script_resumes_on_a_fake_gpu(case: str, stored: Stored) -> None:
     """Only there does offloading keep the state apart from the weights."""
     script, load = runpy.run_path(str(stored.program)), torch.load

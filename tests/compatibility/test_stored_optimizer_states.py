@@ -83,6 +83,7 @@ def test_each_rank_loads_its_own_state(stored: dict[str, Any]) -> None:
     SimulatedCluster(NUM_RANKS).run(run_rank)
 
 
+@pytest.mark.slow_except("6c0e95e-auto", "6c0e95e-lasgd-4bit")
 @every_state
 def test_all_ranks_load_the_consensus_state(stored: dict[str, Any]) -> None:
     weights, state = stored["consensus"]

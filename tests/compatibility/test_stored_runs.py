@@ -13,8 +13,8 @@ import pytest
 import torch
 import yaml
 from launch import ROOT, TRAIN, launched, python, run, run_command
-from slow_cases import slow, slow_except
-from stored import RELEASE_NAMES, RELEASES, interface_of, oldest_of_each, on_private_disks, unpack
+from slow_cases import slow
+from stored import RELEASE_NAMES, RELEASES, interface_of, on_private_disks, unpack
 
 from pushreduce.cli import compare, replay
 from pushreduce.settings.format_version import FORMAT
@@ -39,12 +39,11 @@ def contents(folder: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-@pytest.mark.parametrize(
-    ("release", "name"),
-    slow_except(
-        [pytest.param(*each, id="-".join(each)) for each in RUNS], *oldest_of_each(RUNS), "6c0e95e-auto"
-    ),
+# The oldest data passes through the most migrations, and the state of `auto` has changed most often.
+@pytest.mark.slow_except(
+    "fa42fe1-lasgd", "fa42fe1-sgp", "0a30a58-localsgd", "a5a8bcc-auto", "b3ebb43-auto-slow"
 )
+@pytest.mark.parametrize(("release", "name"), RUNS)
 def test_a_run_resumes_as_it_did_in_its_own_release(release: str, name: str, runs_of, simulate) -> None:
     folder = runs_of(release) / name
     checkpoints = contents(folder / "checkpoints")

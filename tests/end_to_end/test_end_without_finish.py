@@ -9,7 +9,7 @@ import re
 
 import pytest
 from launch import ROOT, launched, python, run_command
-from slow_cases import slow, slow_except
+from slow_cases import slow
 
 pytest.importorskip("horovod.torch")
 
@@ -93,7 +93,8 @@ train(algorithm, 1)
 """
 
 
-@pytest.mark.parametrize("backend", ["mpi", slow("torch")])
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", ["mpi", "torch"])
 def test_ranks_with_equal_steps_exit_cleanly_however_late_one_is(backend, tmp_path):
     finished = run(tmp_path, 3, EQUAL_STEPS, PUSHREDUCE_BACKEND=backend)
     assert finished.exit_code == 0, finished.output
@@ -151,9 +152,9 @@ def run_script(tmp_path, body, num_ranks=2, **variables):
     return run_command(command, cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src"), **variables})
 
 
-@pytest.mark.slow_except("a call on one rank-mpi", "long work before a step-torch")
+@pytest.mark.slow_except("a call on one rank-mpi")
 @pytest.mark.parametrize("backend", ["mpi", "torch"])
-@pytest.mark.parametrize("mistake", slow_except(MISTAKES, "a call on one rank", "long work before a step"))
+@pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_script_that_leaves_a_rank_waiting_ends_with_one_line(mistake, backend, tmp_path):
     body, message = MISTAKES[mistake]
     message = message.format(variable=TIME_LIMITS[backend])
@@ -186,6 +187,7 @@ if pushreduce.rank() == 0:
 """
 
 
+@pytest.mark.slow
 def test_one_rank_may_run_a_backward_pass_after_training(tmp_path):
     finished = run_script(tmp_path, ALONE_AFTER_TRAINING)
     assert finished.exit_code == 0, finished.output

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 import torch
 from launch import ROOT, launched, python, run_command
-from slow_cases import slow
 
 PAGE = (ROOT / "docs" / "your_own_loop.md").read_text()
 CHANGES = dict(re.findall(r"<!-- tested: (\w+) -->\n```diff\n(.*?)```", PAGE, flags=re.DOTALL))
@@ -47,20 +46,21 @@ def tiny_model(folder: Path) -> str:
     return str(save_model(folder / "model", chat_template=CHAT_TEMPLATE))
 
 
+# In the short run, test_run.py has a prepared loop, and tests/conformance has the trainers.
+@pytest.mark.slow_except("horovod-mpirun-2")
 @pytest.mark.parametrize(
     ("names", "launcher", "num_ranks"),
     [
-        slow("one_machine", "torchrun", 2),  # In the short run, test_run.py covers a prepared loop.
-        slow("ddp+horovod", "torchrun", 2),
-        # In the short run, tests/conformance covers these trainers.
-        slow("lightning", "torchrun", 2),
-        slow("trl+trl_dpo", "torchrun", 2),
+        ("one_machine", "torchrun", 2),
+        ("ddp+horovod", "torchrun", 2),
+        ("lightning", "torchrun", 2),
+        ("trl+trl_dpo", "torchrun", 2),
         # Only the first program of a launch connects the ranks, so each kind comes first once.
-        slow("accelerate", "torchrun", 2),
-        slow("transformers", "torchrun", 2),
+        ("accelerate", "torchrun", 2),
+        ("transformers", "torchrun", 2),
         ("horovod", "mpirun", 2),
         # tests/conformance and tests/compatibility run the trainers on MPI.
-        slow("ddp+horovod", "mpirun", 4),
+        ("ddp+horovod", "mpirun", 4),
     ],
 )
 def test_the_programs_train_and_pass_their_checks(names: str, launcher: str, num_ranks: int, tmp_path: Path):

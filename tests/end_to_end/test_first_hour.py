@@ -39,7 +39,7 @@ if "finish" in sys.argv:
 """
 
 
-@pytest.mark.slow_except("lasgd-1")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "num_warnings"),
     [("lasgd", 1), ("sgp 1 finish", 1), ("lasgd finish", 0), ("lasgd 3", 0), ("allreduce", 0)],

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 from launch import ROOT, is_open_mpi, launched, python, run_command
-from slow_cases import slow
 
 PROGRAMS = Path(__file__).with_name("gpus")
 VARIABLES = {"PYTHONPATH": os.pathsep.join([str(ROOT / "src"), str(PROGRAMS)])}
@@ -34,7 +33,8 @@ def test_the_torch_backend_uses_nccl_on_a_side_stream(tmp_path):
     assert finished.output.count("instead of NCCL, because the script has an NCCL group") == 1
 
 
-@pytest.mark.parametrize("wait", ["poll", slow("barrier")])
+@pytest.mark.slow
+@pytest.mark.parametrize("wait", ["poll", "barrier"])
 def test_no_wait_outlives_horovods_thread(wait, tmp_path):
     finished = run(2, "failed_thread.py", wait, cwd=tmp_path)
     assert finished.exit_code == 1, finished.output

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 from launch import launched, python, run_command
-from slow_cases import slow
 
 pytest.importorskip("horovod.torch")
 
@@ -30,9 +29,8 @@ def run(tmp_path, ending, *, is_cold):
     return run_command(launched(3, command), cwd=tmp_path, timeout_seconds=60)
 
 
-@pytest.mark.parametrize(
-    "ending", ["", slow("shutdown.shut_down()"), slow("mailbox.free()"), slow("sys.exit(0)")]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["", "shutdown.shut_down()", "mailbox.free()", "sys.exit(0)"])
 def test_an_orderly_end(tmp_path, ending):
     finished = run(tmp_path, ending, is_cold=False)
     assert finished.exit_code == 0, finished.output

@@ -47,6 +47,7 @@ torch.multiprocessing.start_processes(run, nprocs=2, start_method="fork")
 """
 
 
+@pytest.mark.slow
 def test_a_subgroup_that_is_created_during_training(tmp_path):
     (tmp_path / "program.py").write_text(PROGRAM)
     finished = run_command(python("program.py", str(tmp_path)), cwd=tmp_path)

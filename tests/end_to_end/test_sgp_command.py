@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 from launch import Finished, run
 from run_files import last_evaluation, losses, steps
-from slow_cases import slow
 
 NUM_RANKS = 4
 COMMON = "--algorithm sgp --epochs 3 --evaluate-every-epochs 3 --run-dir run".split()
@@ -78,7 +77,8 @@ def test_one_rank_without_a_launcher_resumes_from_the_consensus_of_four(train_on
     assert after[max(before) + 1] < before[1], "the consensus model, not a new one"
 
 
-@pytest.mark.parametrize(("wire_dtype", "words"), [slow("full", "rank"), ("float16", "do not fit float16")])
+@pytest.mark.slow
+@pytest.mark.parametrize(("wire_dtype", "words"), [("full", "rank"), ("float16", "do not fit float16")])
 def test_a_diverging_run_ends_with_one_line_that_names_the_rank(wire_dtype, words, tmp_path):
     finished = run(2, [*COMMON, "--base-lr", "1e6", "--wire-dtype", wire_dtype], cwd=tmp_path)
     assert finished.exit_code == 2, finished.output

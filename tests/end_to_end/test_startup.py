@@ -124,9 +124,9 @@ def test_without_a_launcher_there_is_one_worker(tmp_path: Path) -> None:
     assert "rank=0, size=1, local_rank=0, local_size=1" in output
 
 
-@pytest.mark.slow_except("launcher0-", "launcher2-connection*")
+@pytest.mark.slow_except("launcher0-")
 @pytest.mark.parametrize("first", ["", "connection.start(quiet=True)"])
-@pytest.mark.parametrize("launcher", [(), slow(ranks(1)), ranks(3), slow(("horovodrun", "-np", "2"))])
+@pytest.mark.parametrize("launcher", [(), ranks(1), ranks(3), ("horovodrun", "-np", "2")])
 def test_bad_input_is_one_line_and_code_2_on_every_rank_count(
     tmp_path: Path, first: str, launcher: tuple[str, ...]
 ) -> None:
@@ -137,6 +137,7 @@ def test_bad_input_is_one_line_and_code_2_on_every_rank_count(
     assert output.count("error: there is no such model") == 1
 
 
+@pytest.mark.slow
 def test_bad_input_on_one_rank_ends_the_others_in_a_barrier(tmp_path: Path) -> None:
     code, output = run(
         tmp_path,
@@ -192,6 +193,7 @@ connection.connect()
     assert re.search(r"\[rank 1 on .*psutil", output), output
 
 
+@pytest.mark.slow
 def test_a_rank_that_is_late_at_the_end_is_no_error(tmp_path: Path) -> None:
     code, output = run(
         tmp_path,
@@ -238,7 +240,8 @@ runpy.run_path({str(Path(__file__).parents[2] / "src/train.py")!r}, run_name="__
     assert re.search(r"\[rank 1 on .*libyaml.so", output), output
 
 
-@pytest.mark.parametrize("wait", ["barrier()", slow("allgather(1)")])
+@pytest.mark.slow
+@pytest.mark.parametrize("wait", ["barrier()", "allgather(1)"])
 def test_a_rank_that_exits_alone_ends_the_ranks_that_wait_for_it(tmp_path: Path, wait: str) -> None:
     """The rank calls `sys.exit`, which bypasses the exception hook, while the others wait outside Horovod."""
     code, output = run(
@@ -326,6 +329,7 @@ sys.exit(128 + read())
     assert job.returncode == 128 + int(numbers[0]), output
 
 
+@pytest.mark.slow
 def test_a_second_interrupt_aborts(tmp_path: Path) -> None:
     with started(
         tmp_path,
@@ -382,6 +386,7 @@ def test_two_processes_with_one_rank_are_refused(tmp_path: Path) -> None:
     assert "error: process 1 of this host (counted from 0) has rank 0" in output
 
 
+@pytest.mark.slow
 def test_too_low_a_thread_level_is_refused(tmp_path: Path) -> None:
     begin = "import mpi4py; mpi4py.rc(initialize=False, finalize=True)\nfrom mpi4py import MPI\n"
     code, output = run(tmp_path, begin + "MPI.Init_thread(MPI.THREAD_SINGLE)\n" + CATCHING, *ranks(2))
@@ -390,6 +395,7 @@ def test_too_low_a_thread_level_is_refused(tmp_path: Path) -> None:
     assert output.count("error: ") == 1
 
 
+@pytest.mark.slow
 def test_two_mpi_libraries_are_refused(tmp_path: Path) -> None:
     second = f"""
 import ctypes, shutil
@@ -450,7 +456,7 @@ connection.connect()
     assert "error: Horovod cannot be loaded (it was built for torch 1.13.1, and " in output
 
 
-@pytest.mark.slow_except("OSError*")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "code"), [("OSError('libcat.so: cannot open')", 2), ("KeyError('libcat')", 1)]
 )

@@ -71,6 +71,7 @@ def test_srun_needs_no_mpi(tmp_path):
     assert_one_model("".join(each.output for each in ranks))
 
 
+@pytest.mark.slow
 def test_a_script_may_start_its_own_process_group_without_a_launcher(tmp_path):
     body = """
 store = "file://" + os.path.abspath("store")
@@ -98,6 +99,7 @@ optimizer.finish()
     assert_one_model("".join(each.output for each in ranks))
 
 
+@pytest.mark.slow
 def test_unusual_ranks_do_not_disturb_each_other(tmp_path):
     """A forked process fails, and a tensor of several segments is contiguous on only one rank."""
     body = """

@@ -83,6 +83,7 @@ def test_it_is_planned(tmp_path: Path) -> None:
     assert "Toy" in finished.output
 
 
+@pytest.mark.slow
 def test_its_settings_are_strict_and_in_the_help(tmp_path: Path) -> None:
     assert "--toy-period N" in toy("train", "--help", "toy", cwd=tmp_path).output
     for options, message in (

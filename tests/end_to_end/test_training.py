@@ -12,7 +12,7 @@ import pytest
 import torch
 from launch import Finished, run
 from run_files import checkpoints, last_evaluation, losses, model, steps
-from slow_cases import slow, slow_except
+from slow_cases import slow_except
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from pushreduce.training.settings.run import load, run_settings
@@ -187,7 +187,8 @@ def test_checkpoints_were_made_at_their_epochs(trained):
         assert {path.name for path in checkpoint.iterdir()} == expected
 
 
-@pytest.mark.parametrize(("name", "num_ranks"), [slow("two-allreduce", 1), ("horovodrun-two-lasgd", 2)])
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "num_ranks"), [("two-allreduce", 1), ("horovodrun-two-lasgd", 2)])
 def test_evaluating_the_model_file_gives_the_summary_s_top1(train_once, name, num_ranks, tmp_path):
     directory, _, _ = train_once(name)
     as_of_three_ranks = ["--shard-proportions", "1", "2", "1"]

@@ -235,6 +235,7 @@ def test_a_warm_start_is_in_the_same_host_as_a_cold_one(cluster, tmp_path):
     assert cluster.output(*python(str(program)), host=2) == cold
 
 
+@pytest.mark.slow
 def test_ssh_reaches_every_host_with_the_environment(cluster):
     for host in HOSTS:
         command = "hostname; command -v python; echo $OMP_NUM_THREADS $0; cat; exit 7"
