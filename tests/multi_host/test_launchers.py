@@ -19,7 +19,6 @@ import pytest
 from conftest import NUM_HOSTS
 from emulated import TRAIN, assert_oracle_agrees, environment, python, warm_training
 
-from experiments.harness.checkout import PUSHREDUCE
 from pushreduce.communication.mpi.startup.mpi_settings import launcher_is_open_mpi
 from pushreduce.training.reporting.metrics import read_records
 
@@ -87,8 +86,8 @@ def test_the_command_for_resuming_works_as_printed(cluster, tmp_path, launcher):
         return done.stdout + done.stderr
 
     launcher = launcher.replace("HOSTFILE", f"{cluster.directory}/hostfile")
-    train = shlex.join(python(str(PUSHREDUCE), "train"))
-    first = output_of(f"{launcher} {train} --model mlp --epochs 1 --run-dir {tmp_path.name}")
+    # The ranks start cold, because they look for mpirun among their ancestors.
+    first = output_of(f"{launcher} pushreduce train --model mlp --epochs 1 --run-dir {tmp_path.name}")
     (printed,) = re.findall(rf"({re.escape(launcher)} .* --resume --epochs) N", first)
     assert "resumed at epoch 1.0" in output_of(f"{printed} 2")
 
