@@ -1,6 +1,7 @@
 """`pushreduce self-test` covers every algorithm, and fails when one is wrong.
 
-`tests/end_to_end/test_self_test_command.py` runs the whole command, alone and on real ranks.
+`tests/end_to_end/test_self_test_command.py` runs the whole command alone, and
+`test_self_test_on_ranks.py` on real ranks.
 """
 
 from __future__ import annotations
