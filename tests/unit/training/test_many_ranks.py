@@ -279,9 +279,7 @@ def test_a_limit_without_effect_is_refused(options):
     ("num_workers", "options"),
     [
         (24, "--model mlp"),
-        (19, "--algorithm lasgd"),
-        (19, "--algorithm sgp --model mlp"),
-        (19, "--algorithm allreduce --model mlp"),
+        *((19, f"--algorithm {each}") for each in ("lasgd", "sgp", "allreduce")),
     ],
 )
 def test_the_defaults_learn_on_many_workers(num_workers, options, simulate, tmp_path):
