@@ -570,8 +570,14 @@ def test_a_run_with_a_choice_for_few_workers_warns_when_it_resumes_on_many(tmp_p
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("without_signals")
-def test_a_run_equals_one_with_the_chosen_options_and_resumes_with_them(tmp_path):
+def test_a_run_equals_one_with_the_chosen_options_and_resumes_with_them(tmp_path, monkeypatch):
     """The model has BatchNorm, whose statistics the trial steps must not change."""
+
+    class Norm(nn.BatchNorm2d):
+        def __init__(self, _num_groups, num_channels):
+            super().__init__(num_channels)
+
+    monkeypatch.setattr(nn, "GroupNorm", Norm)
     common = (
         "--dataset synthetic --model cnn --image-size 8 --num-synthetic-samples 200 --batch-size-per-rank 8 "
         "--epochs 1 --emulated-step-seconds 1 --no-background-checkpoints --auto-resume"
