@@ -422,10 +422,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     @uncompiled
     def _step(self, num_samples: int | None) -> None:
-        if not self._worker.has_stepped:
-            # Without this, a scheduler warns about the order of calls if the first update is delayed.
-            for part in parts_of(self.wrapped):
-                torch_private.mark_as_stepped(part)
+        # Without this, a scheduler warns about the order of calls if the first update is delayed.
+        for part in parts_of(self.wrapped):
+            torch_private.mark_as_stepped(part)
         scale = vars(self).get("grad_scale")  # A `GradScaler` sets this and `found_inf` for the step.
         found_inf = vars(self).get("found_inf")
         if found_inf is not None:
