@@ -38,7 +38,7 @@ _REPORT_SECONDS, _REPORTS_PER_SECOND = 0.5, 25
 _MAX_OBSERVATIONS, _MAX_OBSERVED_ELEMENTS = 2, 1 << 28
 """A rank whose unfinished observations exceed both takes no further copies, and all ranks skip those observations."""
 _NUM_NAMES = 4
-"""The observations take turns with so many names for their averages, because Horovod negotiates a new name at length."""
+"""The observations take turns with so many names for their averages, because Horovod is slow to agree on a new one."""
 
 
 class Moment(NamedTuple):
