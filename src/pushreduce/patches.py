@@ -169,7 +169,7 @@ TRAINER_METHODS: dict[str, tuple[TrainerClient, ...]] = {
     "_save_checkpoint": ("consensus",),
     "save_model": ("consensus", "outputs"),
     "_save": ("division",),
-    "_save_rng_state": ("data order",),
+    "_save_rng_state": ("data order", "outputs"),
     "_load_best_model": ("consensus",),
 }
 """The only methods of a script's Transformers `Trainer` that may be wrapped, with their clients from the outermost."""

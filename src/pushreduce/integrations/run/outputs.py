@@ -40,6 +40,8 @@ def share(trainer: Trainer, ranks: Communicator) -> None:
         copied_state = object.__new__(type(state))
         vars(copied_state).update(vars(state), process_index=1, local_process_index=1)
         trainer.args.distributed_state = copied_state
+        # Every process saves its generators, and one that sees no others takes the name of the writer's file.
+        stages_of(trainer).add("outputs", _save_rng_state=lambda *_: None)
     if len(set(writers)) < ranks.size:  # Some ranks share a folder.
         # This wraps `trainer.save_model`. The wrapper receives the original as its first argument.
         stages_of(trainer).add("outputs", save_model=_Saves(ranks, writers).save)
