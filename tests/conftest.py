@@ -4,6 +4,7 @@ It also adds the options `--file-durations` and `--passed-files`, and the fixtur
 """
 
 import gc
+import multiprocessing
 import os
 import signal
 import tempfile
@@ -26,6 +27,9 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
 
 # With Python's own threshold, garbage collection takes a quarter of the time that importing the libraries takes.
 gc.set_threshold(100_000)
+
+# Otherwise each process of a `DataLoader` would import torch anew. The program's own loaders preload the same module.
+multiprocessing.set_forkserver_preload(["pushreduce.workloads.loader_server"])
 
 
 @pytest.fixture
