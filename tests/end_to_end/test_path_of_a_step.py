@@ -125,7 +125,7 @@ def files_of_tour(subject):
 
 
 @pytest.mark.parametrize(
-    ("caller", "launcher"), [slow("auto", "torchrun"), ("algorithms", "mpirun"), ("train", "mpirun")]
+    ("caller", "launcher"), [slow("auto", "torchrun"), ("algorithms", "mpirun"), slow("train", "mpirun")]
 )
 def test_a_step_enters_no_adapter_and_follows_the_code_tour(caller, launcher, tmp_path):
     (tmp_path / "program.py").write_text(PROGRAM)

@@ -58,6 +58,7 @@ def test_drawn_programs_of_calls_give_gloos_results(hosts, received_on_gloo, lau
     assert received_in(hosts.disk(0)) == received_on_gloo
 
 
+@pytest.mark.slow
 def test_habits_that_rely_on_ddps_rules_keep_its_model_under_a_forecast(hosts, tmp_path):  # noqa: F811
     habits = ["probing_alone", "new_head", "kept_clip_function", "saved_wrapper"]
     reference = under_torchrun(tmp_path, habits)
