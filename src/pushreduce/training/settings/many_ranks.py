@@ -17,7 +17,8 @@ from pushreduce.workloads.settings import DataSettings
 # These are not the fields' own defaults, because stored runs and programs that build their settings are not adapted.
 _MIN_STEPS = 200
 _MAX_LR_SCALING = 1.0
-_MAX_LR_SCALING_OF_DEFAULT_DATA = 0.5
+_MAX_LR_SCALING_OF_DEFAULT_DATA = 0.25
+"""At twice this rate, the loss of the default CNN jumps after the warm-up for many seeds, and some never recover."""
 
 _SCALING = {"base_lr", "reference_batch_size", "lr_scaling_ranks"}
 _ALSO_FIXED_BY = {
