@@ -130,11 +130,19 @@ def test_scoring_other_weights_needs_no_second_copy_on_the_gpu(tmp_path, monkeyp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("outer", "tolerance"), [("nesterov", 0), ("whitened", 1e-5), ("scaled", 1e-5)])
-def test_offloading_does_not_change_the_result(outer, tolerance):
-    """The copy of a block on the GPU has other strides, so whitening sums its elements in another order."""
+@pytest.mark.parametrize(
+    ("outer", "changes", "tolerance"),
+    [("nesterov", {}, 0), ("whitened", {"compression": "none"}, 1e-5), ("scaled", {}, 1e-5)],
+    ids=["nesterov", "whitened", "scaled"],
+)
+def test_offloading_does_not_change_the_result(outer, changes, tolerance):
+    """The copy of a block on the GPU has other strides, so whitening sums its elements in another order.
+
+    On some processors, that moves values across the borders between the levels of a rounded message.
+    """
     on_gpu, offloaded = (
-        run("localsgd", streaming(6, 2, 4, each, outer=outer).settings)[0][1] for each in (False, True)
+        run("localsgd", streaming(6, 2, 4, each, outer=outer).settings | changes)[0][1]
+        for each in (False, True)
     )
     assert torch.dist(offloaded, on_gpu) <= tolerance * on_gpu.norm()
 
