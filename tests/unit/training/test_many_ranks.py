@@ -69,16 +69,16 @@ def test_the_default_job_keeps_its_steps_and_its_rate_on_every_number_of_ranks()
     for num_ranks in range(1, 129):
         run = plan(settings, num_ranks)
         assert run.steps >= 200
-        assert run.rate.peak <= 0.05
+        assert run.rate.peak <= 0.025
         assert run.epochs / run.evaluate_every_epochs == pytest.approx(20)
         assert run.epochs / run.checkpoint_every_epochs == pytest.approx(4)
         assert (run.shards == "reshuffled") == (run.epochs > 20)
-        assert bool(run.line) == bool(run.warmup_epochs) == (num_ranks > 4)
+        assert bool(run.line) == bool(run.warmup_epochs) == (num_ranks > 2)
 
 
-def test_the_quickstart_is_not_adapted():
+def test_the_quickstart_gets_only_a_warm_up():
     run = plan("", 4)
-    assert (run.batch_size_per_rank, run.epochs, run.rate.peak, run.rate(0)) == (32, 20, 0.05, 0.05)
+    assert (run.batch_size_per_rank, run.epochs, run.rate.peak, run.warmup_epochs) == (32, 20, 0.025, 2)
 
 
 def test_a_large_data_set_keeps_its_batch_and_its_epochs():
@@ -158,7 +158,7 @@ def test_the_values_in_a_piped_file_count_as_the_users():
 @pytest.mark.parametrize("options", ["--resume --run-dir {}", "--settings {}/settings.yaml"])
 def test_a_lower_base_rate_lowers_the_rate_of_a_saved_run(options, tmp_path):
     (tmp_path / "settings.yaml").write_text(to_yaml(plan("", 128).settings, versioned=True))
-    assert plan(f"{options.format(tmp_path)} --base-lr 0.05", 128).rate.peak == 0.025
+    assert plan(f"{options.format(tmp_path)} --base-lr 0.05", 128).rate.peak == 0.0125
 
 
 def test_a_value_that_is_added_to_the_file_applies_to_an_adapted_run(tmp_path):
@@ -244,6 +244,14 @@ def test_a_run_resumes_and_repeats_as_it_was_adapted(options, num_ranks, tmp_pat
         run = plan(again, num_ranks, **sizes)
         assert (run.batch_size_per_rank, run.epochs, run.evaluate_every_epochs, run.line) == (64, 4, 2, "")
         assert run.max_lr_scaling == 1
+
+
+@pytest.mark.parametrize("options", ["--resume", "--auto-resume", "--auto-resume --settings {}/own.yaml"])
+def test_a_saved_run_keeps_the_default_limit_of_its_release(options, tmp_path):
+    (tmp_path / "own.yaml").write_text("seed: 0")
+    saved = plan("--max-lr-scaling 0.5", 8).settings
+    (tmp_path / "settings.yaml").write_text(to_yaml(saved, versioned=True))
+    assert plan(f"{options.format(tmp_path)} --run-dir {tmp_path}", 8).rate.peak == 0.05
 
 
 @pytest.mark.parametrize("options", ["--resume", "--recipe lora --auto-resume"])

@@ -181,12 +181,13 @@ class Request:
         self.may_resume = self.must_resume or given["auto_resume"]
         """Whether the options ask to continue a run that exists."""
         self._from_file: dict[str, Any] = {}
+        self._stated: set[str] = set()
         self.unresumed = with_values(run_settings(), given)
         """The settings of a new run. With --resume, they are only the unchecked options and the defaults."""
         if self.must_resume:
             _check_resume(given)
             return
-        file, base = _read_settings_file(given)
+        file, base, self._stated = _read_settings_file(given)
         self.unresumed = _override(base, given, file)
         self.run_dir = self.unresumed.run_dir
         if given["auto_resume"] and self.run_dir is None:
@@ -222,7 +223,7 @@ class Request:
             of_auto = {"algorithm", "worker", *algorithms.SETTINGS_OF_AUTO}
             given = {name: value for name, value in given.items() if name not in of_auto}
         before = saved.load()
-        kept = many_ranks.kept_on_resume(before, self.unresumed)
+        kept = many_ranks.kept_on_resume(before, self.unresumed, self._stated)
         from_file = {name: value for name, value in from_file.items() if name not in kept}
         base = with_values(before, {**saved.of_host, **from_file})
         # The ranks connect before they can see the saved settings, so a run does not keep its backend.
@@ -286,8 +287,8 @@ def read_saved_run(run_dir: str) -> SavedRun | None:
         raise UnreadableFileError(f"{error}: restore it, or change --run-dir") from error
 
 
-def _read_settings_file(given: Mapping[str, Any]) -> tuple[Path | None, Settings]:
-    """Returns the file that the options of a new run override, if there is one, and the settings in it."""
+def _read_settings_file(given: Mapping[str, Any]) -> tuple[Path | None, Settings, set[str]]:
+    """Returns the file that the options of a new run override, if any, its settings, and the names that it states."""
     try:
         file = _settings_file(given)
     except OSError as error:
@@ -303,7 +304,7 @@ def _read_settings_file(given: Mapping[str, Any]) -> tuple[Path | None, Settings
     base = from_text(text, str(file))
     content = values_from_yaml(settings_class(), text, source=str(file), migrate=migrate_settings)
     stated = {name for section in content.values() if isinstance(section, dict) for name in section}
-    return file, many_ranks.with_limits(base, stated, given)
+    return file, many_ranks.with_limits(base, stated, given), stated
 
 
 def _override(base: Settings, given: Mapping[str, Any], file: Path | str | None) -> Settings:

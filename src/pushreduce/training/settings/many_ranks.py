@@ -95,11 +95,15 @@ def _default_limit(values: Mapping[str, Any]) -> float | None:
     return None if values["warmup_epochs"] or values["warmup_steps"] else _MAX_LR_SCALING
 
 
-def kept_on_resume(saved: Settings, new: Settings) -> set[str]:
-    """Returns the settings for which a saved run keeps its own value over that of the file that would start `new`."""
+def kept_on_resume(saved: Settings, new: Settings, stated: Collection[str]) -> set[str]:
+    """Returns the settings for which a saved run keeps its own value over that of the file that would start `new`.
+
+    Args:
+        stated: The names of the settings in that file.
+    """
     adapted = set(saved.training.adaptable or ()).intersection(new.training.adaptable or ())
     is_unlimited = saved.optimizer.max_lr_scaling is None  # So are all runs of earlier releases.
     adapted |= {"global_batch_size"}.intersection(new.training.adaptable or ())
-    if is_unlimited:
+    if is_unlimited or "max_lr_scaling" not in stated:  # The default limit may differ between releases.
         adapted |= {"max_lr_scaling"}
     return {"min_steps", "adaptable", *adapted}
