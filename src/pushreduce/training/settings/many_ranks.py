@@ -17,7 +17,7 @@ from pushreduce.workloads.settings import DataSettings
 # These are not the fields' own defaults, because stored runs and programs that build their settings are not adapted.
 _MIN_STEPS = 200
 _MAX_LR_SCALING = 1.0
-_MAX_LR_SCALING_OF_DEFAULT_DATA = 0.25
+MAX_LR_SCALING_OF_DEFAULT_DATA = 0.25
 """At twice this rate, the loss of the default CNN jumps after the warm-up for many seeds, and some never recover."""
 
 _SCALING = {"base_lr", "reference_batch_size", "lr_scaling_ranks"}
@@ -90,7 +90,7 @@ def with_limits(settings: Settings, stated: Collection[str], given: Mapping[str,
 
 def _default_limit(values: Mapping[str, Any]) -> float | None:
     if values["dataset"] == DataSettings.dataset:
-        return _MAX_LR_SCALING_OF_DEFAULT_DATA
+        return MAX_LR_SCALING_OF_DEFAULT_DATA
     # A warm-up is what lets the rate grow with the batch in a long run.
     return None if values["warmup_epochs"] or values["warmup_steps"] else _MAX_LR_SCALING
 
