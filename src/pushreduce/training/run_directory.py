@@ -41,7 +41,11 @@ from pushreduce.training.replication.run_identity import (
 from pushreduce.training.replication.saved_run import DEFAULT_PARENT
 from pushreduce.training.settings.command_line import HOLDS_A_RUN
 from pushreduce.training.settings.many_ranks import MAX_LR_SCALING_OF_DEFAULT_DATA
-from pushreduce.training.settings.migrations import FORMER_SEQUENCE_LENGTH, with_former_graph
+from pushreduce.training.settings.migrations import (
+    FORMER_MAX_LR_SCALING,
+    FORMER_SEQUENCE_LENGTH,
+    with_former_graph,
+)
 from pushreduce.training.settings.run import Settings, to_text
 
 _LOCK_TIMEOUT_SECONDS = 120.0
@@ -171,12 +175,9 @@ def _as_known_to(run: RunDirectory, settings: Settings) -> dict[str, Any]:
     if "allow_other_data" not in known and "fine_tuning" in content:
         section = content["fine_tuning"]
         section["sequence_length"] = section["sequence_length"] or FORMER_SEQUENCE_LENGTH
-    # Earlier releases had a higher default limit, which their runs keep.
-    if (
-        settings.optimizer.max_lr_scaling == MAX_LR_SCALING_OF_DEFAULT_DATA
-        and " max_lr_scaling: 0.5\n" in text
-    ):
-        content["optimizer"]["max_lr_scaling"] = 0.5
+    has_former_limit = f" max_lr_scaling: {FORMER_MAX_LR_SCALING}\n" in text
+    if has_former_limit and settings.optimizer.max_lr_scaling == MAX_LR_SCALING_OF_DEFAULT_DATA:
+        content["optimizer"]["max_lr_scaling"] = FORMER_MAX_LR_SCALING
     return content if "topology" in known else with_former_graph(content)
 
 

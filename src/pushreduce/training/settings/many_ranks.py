@@ -18,7 +18,7 @@ from pushreduce.workloads.settings import DataSettings
 _MIN_STEPS = 200
 _MAX_LR_SCALING = 1.0
 MAX_LR_SCALING_OF_DEFAULT_DATA = 0.25
-"""At twice this rate, the loss of the default CNN jumps after the warm-up for many seeds, and some never recover."""
+"""The default `max_lr_scaling` on digits. At twice this value, the default CNN is unstable for some seeds."""
 
 _SCALING = {"base_lr", "reference_batch_size", "lr_scaling_ranks"}
 _ALSO_FIXED_BY = {

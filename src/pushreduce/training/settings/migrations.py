@@ -16,6 +16,8 @@ from pushreduce.settings.spelling import meant_name
 
 FORMER_SEQUENCE_LENGTH = 512
 """The default length of fine-tuning in earlier releases, which all their runs have saved."""
+FORMER_MAX_LR_SCALING = 0.5
+"""The default `max_lr_scaling` on the default data in earlier releases, which their runs have saved and keep."""
 
 _MOVED_IN_FORMAT_2 = (
     ("wire_dtype", "sgp", "wire"),
