@@ -11,7 +11,7 @@ channels:
   - conda-forge
   - nodefaults
 dependencies:
-  - python=3.14
+  - python=3.15
   - pip
   - mpich>=4
   - compilers

@@ -21,9 +21,9 @@ refuse() {
 # Prints the comment at the top of a script.
 print_help() { sed -n '2,/^set/s/^# \{0,1\}//p' "$1"; }
 
-is_supported_python() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null; }
+is_supported_python() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null; }
 
-# Prints the path of a Python of the version in .python-version. The pinned torch has no build for a newer one.
+# Prints the path of a Python of the version in .python-version. The pinned packages may have no build for another.
 #   python=$(require_pinned_python)
 require_pinned_python() {
   local version candidate path

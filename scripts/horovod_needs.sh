@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Gives shell scripts the checks of pushreduce.cluster.horovod_build.toolchain, so that they can refuse before any download.
-# Source it after environment.sh. The checks run with $python, which must be Python 3.14 or newer, or else with python3.
+# Source it after environment.sh. The checks run with $python, which must be Python 3.15 or newer, or else with python3.
 
 # Runs a Python statement with the names of the toolchain module. A failed check prints one line and returns 2.
 #   toolchain STATEMENT [ARGUMENTS...]

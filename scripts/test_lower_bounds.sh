@@ -3,7 +3,7 @@
 #
 #   scripts/test_lower_bounds.sh [--install-only] [NAME==VERSION ...]
 #
-# NAME==VERSION   tries this version instead of the lower bound, for example torch==2.11.0 torchvision==0.26.0
+# NAME==VERSION   tries this version instead of the lower bound, for example torch==2.16.0
 # --install-only  creates or updates the environment, and runs no tests
 #
 # The tests need no Horovod, and bring their own MPI for mpi4py. The environment is .venv-lower-bounds.

@@ -3,8 +3,8 @@
 #
 #   scripts/test_toolchains.sh [--directory DIRECTORY] [oldest] [newest] [environment]
 #
-# oldest       Python 3.14 and gcc 11, with a plain install of the package at the versions of requirements.txt
-# newest       Python 3.14 and gcc 16, installed in the same way
+# oldest       Python 3.15 and gcc 11, with a plain install of the package at the versions of requirements.txt
+# newest       Python 3.15 and gcc 16, installed in the same way
 # environment  environment.yml, followed as written
 # --directory  where the environments and logs go (default: a new temporary directory)
 #
@@ -15,7 +15,7 @@ root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # shellcheck source=scripts/environment.sh
 source "$root/scripts/environment.sh"
 
-declare -A versions=([oldest]="python=3.14 gxx=11" [newest]="python=3.14 gxx=16")
+declare -A versions=([oldest]="python=3.15 gxx=11" [newest]="python=3.15 gxx=16")
 names=() directory=''
 while [ $# -gt 0 ]; do
   case $1 in

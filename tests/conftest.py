@@ -15,6 +15,7 @@ import pytest
 from file_records import FileDurations, PassedFiles
 
 from experiments.harness import warm_start
+from pushreduce.frozen_objects import freeze_objects
 
 # The tokens that tests cache stay out of the user's own cache, and the tests' trainers do not call the Hub.
 _cache = tempfile.TemporaryDirectory(prefix="pushreduce-tokens-")
@@ -61,7 +62,7 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_sessionfinish() -> None:
-    gc.freeze()  # Otherwise pytest and the interpreter would search all objects several times before they exit.
+    freeze_objects()  # Otherwise pytest and the interpreter would search all objects several times at the end.
 
 
 @pytest.hookimpl(wrapper=True)

@@ -222,7 +222,8 @@ def _import(names: Sequence[str]) -> dict[str, ModuleType]:
     for finaliser in weakref.finalize._registry:  # type: ignore[attr-defined]
         finaliser.atexit = False
     atexit.unregister(sys.modules["torch._dynamo.utils"].dump_compile_times)
-    gc.freeze()  # Otherwise every fork spends a second on garbage collection when it exits.
+    # Otherwise every fork spends a second on garbage collection when it exits. The package itself must stay unimported.
+    runpy.run_path(str(ROOT / "src/pushreduce/frozen_objects.py"))["freeze_objects"]()
     return {
         name: each for name, each in sys.modules.items() if name.partition(".")[0] not in _ALWAYS_FINALISED
     }

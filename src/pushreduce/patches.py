@@ -74,8 +74,7 @@ TARGETS = (
     # A default group exists after `init()`. `run --ddp` connects the ranks at any address, and drains them at the end.
     "torch.distributed:init_process_group",
     "torch.distributed:destroy_process_group",
-    # In pushreduce's process group: further groups before torch 2.13, timeouts and `join()` would not work.
-    "torch.distributed:new_group",
+    # In pushreduce's process group: timeouts and `join()` would not work.
     "torch.distributed:Work.wait",
     "torch.distributed:Reducer._set_forward_pass_work_handle",
     # A script's NCCL group could deadlock with ours. `run --ddp` notes its sockets, to end a wait for a lost host.

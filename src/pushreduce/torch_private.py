@@ -280,11 +280,12 @@ def gloo_options(address: str, timeout: timedelta) -> Any:
     return options
 
 
-def nccl_options(timeout: timedelta) -> Any:
-    """Returns the options of an NCCL group."""
-    options: Any = torch.distributed.ProcessGroupNCCL.Options()
+def new_nccl(store: Any, rank: int, size: int, device: torch.device, timeout: timedelta) -> Any:
+    """Returns a new NCCL backend. It connects at once, and without a device it would choose a GPU by the rank."""
+    backend: Any = torch.distributed.ProcessGroupNCCL
+    options = backend.Options()
     options._timeout = timeout
-    return options
+    return backend(store, rank, size, options, device_id=device)
 
 
 def set_timeout(group: Any, timeout: timedelta) -> None:

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import NoReturn
 
+from pushreduce.frozen_objects import freeze_objects
 from pushreduce.settings.error_text import MissingExtraError, explain_missing_extras, in_one_line
 from pushreduce.settings.section import BAD_INPUT
 from pushreduce.settings.wrapping import wrapped
@@ -34,7 +35,7 @@ def run(main: Callable[[], object]) -> None:
         finally:
             sys.stdout.flush()  # At interpreter exit, a failed flush could not be handled.
             # At exit, the garbage collector would spend a second on the objects that torch has imported.
-            gc.freeze()
+            freeze_objects()
     except BrokenPipeError:
         # Output that is still buffered would be written at exit, and would fail again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -49,7 +50,7 @@ def importing() -> Iterator[None]:
     try:
         yield
     finally:
-        gc.freeze()
+        freeze_objects()
         gc.enable()
 
 

@@ -1,6 +1,6 @@
 """Builds Horovod for the PyTorch, Python and MPI of this environment, and installs it with mpi4py.
 
-It needs torch 2.13 or newer, a C++ compiler and make. It uses the MPI whose mpicxx and mpirun are on PATH (Open MPI
+It needs torch 2.15 or 2.16, a C++ compiler and make. It uses the MPI whose mpicxx and mpirun are on PATH (Open MPI
 4.1 or newer, or MPICH 4 or newer). If you have no MPI, add --mpi mpich.
 
 The first build takes 3 to 6 minutes. The wheel is cached in ~/.cache/pushreduce (or under XDG_CACHE_HOME), so later

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import json
 import sys
 import time
@@ -19,6 +18,7 @@ from pushreduce.communication.runtime.devices import gpus
 from pushreduce.engine import process
 from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.engine.sampler import SharedBatchSampler
+from pushreduce.frozen_objects import freeze_objects
 from pushreduce.self_test.features import FEATURES, Feature
 from pushreduce.self_test.processes import NUM_RANKS
 from pushreduce.training.compute.autocast import autocast
@@ -172,4 +172,4 @@ def main(title: str, device_type: str, rank: str, hosts: str, folder: str) -> No
 
 if __name__ == "__main__":
     main(*sys.argv[1:])
-    gc.freeze()  # At exit, the garbage collector would spend a second on the objects that torch has imported.
+    freeze_objects()  # At exit, the garbage collector would spend a second on torch's objects.

@@ -29,7 +29,7 @@ def fake_nvcc(home: Path, release: str) -> None:
 class Environment(Machine):
     """A machine with MPICH and an activated environment that has torch and pip."""
 
-    def __init__(self, directory: Path, torch: str = "2.14.1+cpu") -> None:
+    def __init__(self, directory: Path, torch: str = "2.16.0+cpu") -> None:
         super().__init__(directory)
         self.prefix = directory / "env"
         subprocess.run(
@@ -64,7 +64,7 @@ class Environment(Machine):
 
     def gpu(self, nvcc: str | None, torch_cuda: str = "13.0") -> None:
         """Adds a GPU, a torch for it and, unless `nvcc` is None, a toolkit of that release in CUDA_HOME."""
-        self.torch("2.14.1", cuda=torch_cuda)
+        self.torch("2.16.0", cuda=torch_cuda)
         self.replace("nvidia-smi", "echo GPU 0")
         if nvcc is not None:
             fake_nvcc(self.directory / "cuda", nvcc)
@@ -104,7 +104,7 @@ def environment(tmp_path: Path) -> Environment:
 
 def test_it_says_what_it_found_and_would_do(environment: Environment) -> None:
     said = environment.plan()
-    assert f"in {environment.prefix}, torch 2.14.1+cpu (C++20)" in said
+    assert f"in {environment.prefix}, torch 2.16.0+cpu (C++20)" in said
     assert f"mpich 4.2.0 at {environment.programs}/mpicxx, without NCCL" in said
     assert "will be built" in said
     assert environment.wheel_dir().parent == environment.cache / "pushreduce"
@@ -116,19 +116,19 @@ def test_a_cached_wheel_is_used_only_for_the_same_torch(environment: Environment
     cached.mkdir()
     (cached / "key.txt").touch()
     assert f"will be installed from the cache: {cached}" in environment.plan()
-    environment.torch("2.13.0+cpu")
-    assert "torch 2.13.0+cpu (C++17)" in environment.plan()
+    environment.torch("2.15.0+cpu")
+    assert "torch 2.15.0+cpu (C++20)" in environment.plan()
     assert environment.wheel_dir() != cached
 
 
 def test_a_matching_horovod_is_not_installed_again(environment: Environment) -> None:
     library = environment.directory / "mpi" / "libmpi.so.12"
-    environment.horovod(target.Target("2.14.1+cpu", "mpich 4.2.0", str(library)).key)
+    environment.horovod(target.Target("2.16.0+cpu", "mpich 4.2.0", str(library)).key)
     assert "Horovod 0.28.1 is installed" in environment.plan()
-    environment.torch("2.13.0+cpu")
+    environment.torch("2.15.0+cpu")
     refusal = environment.refused()
-    assert "built for something else (torch 2.14.1+cpu" in refusal
-    assert "add --replace to install one for torch 2.13.0+cpu" in refusal
+    assert "built for something else (torch 2.16.0+cpu" in refusal
+    assert "add --replace to install one for torch 2.15.0+cpu" in refusal
     assert "will be built" in environment.plan("--replace")
 
 
@@ -145,10 +145,10 @@ def test_an_mpi_from_pypi_is_named(environment: Environment) -> None:
 
 
 def test_the_wheel_depends_on_every_part(monkeypatch: pytest.MonkeyPatch) -> None:
-    original = target.Target("2.14.1", "mpich 5.0.2", "/a/libmpi.so")
+    original = target.Target("2.16.0", "mpich 5.0.2", "/a/libmpi.so")
     changes = (
         {},
-        {"torch_version": "2.14.0"},
+        {"torch_version": "2.16.1"},
         {"mpi": "mpich 4.0"},
         {"mpi_library": "/b/libmpi.so"},
         {"cuda": target.CudaToolkit(Path("/cuda"), "13.0")},
@@ -186,7 +186,7 @@ def test_a_linker_script_is_not_taken_for_the_library(tmp_path: Path) -> None:
         toolchain.find_mpi_library("c++ -lmpi", str(tmp_path / "none" / "libmpi.so"))
 
 
-@pytest.mark.parametrize("version", ["2.13.0+cpu", "2.14.1+cu130", "2.20.0a0+git123"])
+@pytest.mark.parametrize("version", ["2.15.0+cpu", "2.16.0+cu130", "2.16.0a0+git123"])
 def test_torch_within_the_bounds(version: str) -> None:
     assert target.problem_with_torch(version) == ""
 
@@ -204,11 +204,11 @@ def test_no_environment(environment: Environment) -> None:
     )
 
 
-@pytest.mark.slow_except("2.12.1-*")
-@pytest.mark.parametrize(("version", "what"), [("2.12.1", "old"), ("1.13.1+cu117", "old"), ("3.0.0", "new")])
+@pytest.mark.slow_except("2.14.1-*")
+@pytest.mark.parametrize(("version", "what"), [("2.14.1", "old"), ("1.13.1+cu117", "old"), ("2.17.0", "new")])
 def test_torch_out_of_bounds(environment: Environment, version: str, what: str) -> None:
     environment.torch(version)
-    assert f"torch {version} is too {what} (needed: 2.13 or newer, below 3)" in environment.refused()
+    assert f"torch {version} is too {what} (needed: 2.15 or newer, below 2.17)" in environment.refused()
 
 
 @pytest.mark.slow
@@ -229,8 +229,6 @@ def test_no_pip(environment: Environment) -> None:
 def test_no_compiler_or_an_old_one(environment: Environment) -> None:
     environment.replace("c++", 'case "$*" in *std=c++20*) exit 1;; esac')
     assert "does not support C++20" in environment.refused()
-    environment.torch("2.13.0")
-    assert "will be built" in environment.plan()
     environment.without("c++")
     assert "no C++ compiler (c++) on PATH" in environment.refused()
 
@@ -261,8 +259,8 @@ def test_a_second_mpi_beside_the_environments_own(environment: Environment) -> N
 
 @pytest.mark.slow
 def test_gpu_without_cuda_or_without_gpu(environment: Environment) -> None:
-    assert "torch 2.14.1+cpu is built without CUDA" in environment.refused("--gpu")
-    environment.torch("2.14.1+cu130", cuda="13.0")
+    assert "torch 2.16.0+cpu is built without CUDA" in environment.refused("--gpu")
+    environment.torch("2.16.0+cu130", cuda="13.0")
     assert "nvidia-smi does not list a GPU" in environment.refused("--gpu")
     assert "without NCCL" in environment.plan()
 

@@ -125,7 +125,7 @@ class _JointState(MutableMapping[torch.Tensor, Any]):
         return any(parameter in optimizer.state for optimizer in self._optimizers)
 
     def get(self, parameter: torch.Tensor, default: Any = None) -> Any:
-        return self[parameter] if parameter in self else default  # noqa: SIM401  # reading would create an entry
+        return self[parameter] if parameter in self else default  # Reading would create an entry
 
     def __iter__(self) -> Iterator[torch.Tensor]:
         return (

@@ -100,7 +100,7 @@ class Adam:
 
 
 def rounded(x: Vector, wire_dtype: str) -> Vector:
-    """Rounds to the nearest "bfloat16" or "float16", with ties to even. Like PyTorch, it converts to float32 first."""
+    """Rounds to the nearest "bfloat16" or "float16", with ties to even. It converts to float32 first."""
     single = x.astype(np.float32)
     if wire_dtype == "float16":
         return single.astype(np.float16).astype(np.float64)

@@ -19,10 +19,9 @@ from pushreduce.cluster.horovod_build.edits import HOROVOD_VERSION
 from pushreduce.cluster.horovod_build.toolchain import PrerequisiteError
 
 # A test checks that the bounds below agree with pyproject.toml.
-OLDEST_TORCH = (2, 13)
-"""The oldest torch with which Horovod has been built. The torch backend also accepts older ones."""
-FIRST_UNSUPPORTED_TORCH = 3
-SHARED_REQUIREMENTS = ("mpi4py>=4.1,<5", "numpy>=2.3.2,<3", "psutil>=6.0,<8", "pyyaml>=6.0.3,<7")
+OLDEST_TORCH = (2, 15)
+FIRST_UNSUPPORTED_TORCH = (2, 17)
+SHARED_REQUIREMENTS = ("mpi4py>=4.1,<5", "numpy>=2.5.2,<3", "psutil>=6.0,<8", "pyyaml>=6.0.4,<7")
 """The dependencies of pushreduce that Horovod or the self-test imports."""
 HOROVOD_REQUIREMENTS = ("cffi>=1.4", "cloudpickle", "packaging")
 """The other packages that Horovod needs to build and run."""
@@ -116,10 +115,10 @@ def problem_with_torch(version: str) -> str:
     if found is None:
         return f"torch reports the version {version!r}, which is not a version number; reinstall it"
     numbers = (int(found[1]), int(found[2]))
-    needed = f"needed: {OLDEST_TORCH[0]}.{OLDEST_TORCH[1]} or newer, below {FIRST_UNSUPPORTED_TORCH}"
+    needed = "needed: {}.{} or newer, below {}.{}".format(*OLDEST_TORCH, *FIRST_UNSUPPORTED_TORCH)
     if numbers < OLDEST_TORCH:
         return f"torch {version} is too old ({needed}); upgrade it, or use an environment with a newer one"
-    if numbers[0] >= FIRST_UNSUPPORTED_TORCH:
+    if numbers >= FIRST_UNSUPPORTED_TORCH:
         return f"torch {version} is too new ({needed}) and untested; use an environment with an older one"
     return ""
 

@@ -158,7 +158,7 @@ class Connection:
     def _command(self, program_bytes: int, *, may_ask: bool) -> list[str]:
         starter = (
             f'import sys; sys.stdout.write("{_FIRST_WORDS}".upper()); sys.stdout.flush(); '
-            f"sys.version_info < (3, 14) and sys.exit({_OLD_PYTHON}); "
+            f"sys.version_info < (3, 15) and sys.exit({_OLD_PYTHON}); "
             f"exec(sys.stdin.buffer.read({program_bytes}))"
         )
         if self._target.is_local:
@@ -283,7 +283,7 @@ def _explained(target: Target, exit_code: int | None, errors: str, login_output:
     has_ssh_failed = exit_code == _SSH_FAILED or was_killed
     if login_output is None or target.is_local:
         if exit_code == _OLD_PYTHON:
-            return HostError(f"{label} has a Python before 3.14: name a newer one with --python {label}=PATH")
+            return HostError(f"{label} has a Python before 3.15: name a newer one with --python {label}=PATH")
         if not has_ssh_failed:
             return HostError(f"on {label}, {last_line}")
     elif exit_code in _NO_SUCH_PROGRAM and os.path.basename(target.python) in errors:

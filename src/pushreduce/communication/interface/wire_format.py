@@ -89,7 +89,8 @@ class HalfPrecision(WireFormat):
         return self.dtype.itemsize * num_elements
 
     def encode(self, values: torch.Tensor, payload: torch.Tensor) -> None:
-        payload.view(self.dtype).copy_(values)
+        # Only some versions of torch round float64 in one step, and a replay must round as its run did.
+        payload.view(self.dtype).copy_(values.float())
 
     def decode(self, payload: torch.Tensor, out: torch.Tensor, *, alpha: float | None = None) -> None:
         values = payload.view(self.dtype)

@@ -79,7 +79,7 @@ class Groups:
         def create(purpose: str) -> Any:
             # A connection to the store serves one call at a time, and NCCL's may never return.
             store = dist.PrefixStore(f"{name}/{purpose}", self.store.clone() if self._is_tcp else self.store)
-            return dist.ProcessGroupNCCL(store, rank, size, torch_private.nccl_options(FOREVER))
+            return torch_private.new_nccl(store, rank, size, device, FOREVER)
 
         probe = nccl_probe.Probe(dist.PrefixStore(name, self.store), rank, size, device)
         own = keepalive.own_addresses()

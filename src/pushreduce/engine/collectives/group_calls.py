@@ -29,8 +29,6 @@ class GroupCalls(_Base):
     Every call is `uncompiled`. DDP makes some in its forward pass, where torch.compile would try to trace them.
     """
 
-    _device_types = (torch.device("cpu"),)  # Like gloo, it sends any tensor from host memory.
-
     def __init__(self, rank: int, size: int) -> None:
         self._rank = rank
         self._size = size
@@ -62,6 +60,15 @@ class GroupCalls(_Base):
         Torch calls it first when it destroys a group, and asks for the name only after it has forgotten that.
         """
         self.group_name  # noqa: B018  # This fills the cache.
+
+    @property
+    def _device_types(self) -> list[torch.device]:
+        """The CPU, because the group sends any tensor from host memory, as gloo does.
+
+        It is empty while torch creates the group. Torch would otherwise attach its flight recorder, which fails for a
+        group without a backend in C++.
+        """
+        return [torch.device("cpu")] if self in torch_private.backends_by_group() else []
 
     def _get_backend(self, device: torch.device) -> GroupCalls:
         return self

@@ -91,8 +91,6 @@ def register(
     patches.install(
         "torch.distributed:Reducer._set_forward_pass_work_handle", _keep_work, in_all_modules=False
     )
-    if torch.__version__ < "2.13":  # Torch compares this as a version, not as text.
-        patches.install("torch.distributed:new_group", _new_group)
     if launch.has_agent():
         objects.replace_pickle()
 
@@ -164,21 +162,7 @@ def _keep_work(original: Callable[..., None], reducer: Any, work: Any, *argument
     original(reducer, work, *arguments)
 
 
-def _new_group(original: Callable[..., Any], ranks: Any = None, *arguments: Any, **keywords: Any) -> Any:
-    """Has the effect of `ProcessGroupOverMPI.new_group` in versions of torch that do not call that method."""
-    if not isinstance(dist.group.WORLD, ProcessGroupOverMPI):
-        return original(ranks, *arguments, **keywords)
-    if ranks is not None and len(ranks) != dist.get_world_size():
-        raise _not_supported("groups of only some ranks")
-    return original(backend=BACKEND)
-
-
 def _not_supported(what: str) -> UsageError:
-    if launch.is_under_ddp():
-        return UsageError(
-            f"before torch 2.13, the process group of --ddp does not support {what}: upgrade torch, or use torch's own "
-            "group with --trusted-network or torchrun"
-        )
     remedy = 'set MASTER_PORT and call torch.distributed.init_process_group("gloo") or ("nccl")'
     if backend.name() == "torch":
         remedy = "call torch.distributed.init_process_group() before pushreduce.init()"

@@ -205,6 +205,6 @@ def _nccl_among(
     def create(purpose: str) -> Any:
         # A connection to the store serves one call at a time, and NCCL's may never return.
         own = dist.PrefixStore(purpose, dist.TCPStore(_LOOPBACK, store.port, is_master=False))
-        return dist.ProcessGroupNCCL(own, host.rank, host.size, dist.ProcessGroupNCCL.Options())
+        return torch_private.new_nccl(own, host.rank, host.size, device, dist.constants.default_pg_timeout)
 
     return Probe(store, host.rank, host.size, device, is_local=True), create
