@@ -33,7 +33,7 @@ _RANGE_OF_UNITS = 64
 """The largest ratio of two directions' units. With it, the sums of `_MAX_DIRECTIONS` products fit float32 exactly."""
 _SCALE = torch.float8_e5m2
 _LARGEST_SCALE, _SMALLEST_SCALE = 2.0**15, 2.0**-14
-_TINY = 2.0**-100
+_TINY = 2.0**-90
 _FILLER = 2.0**-10
 """Stands in Y where the value does not matter. A zero would keep `Quantised` from rotating the block."""
 _EXPONENT_BITS = 0x7F800000
@@ -149,8 +149,9 @@ def _remove_directions(matrices: torch.Tensor, factors: _Factors) -> None:
     count, rank, num_columns = factors.right.shape
     transposed = matrices.mT
     start = _start_of_iteration(rank, num_columns, matrices.dtype, matrices.device).expand(count, -1, -1)
-    right = start.bmm(transposed).bmm(matrices)
-    right.div_(_largest(right, dim=2))  # A third product with X might leave the range of float32.
+    sketch = start.bmm(transposed)
+    right = sketch.div_(_largest(sketch, dim=2)).bmm(matrices)
+    right.div_(_largest(right, dim=2))  # Two products with X in a row might leave the range of float32.
     basis = torch.linalg.qr(right.bmm(transposed).mT).Q.mul_(_rows_without_zeros(matrices)).mT
     left_units = _largest(basis, dim=2).div_(_LARGEST_LEVEL)
     left = basis.div_(left_units).round_()
