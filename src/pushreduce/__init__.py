@@ -7,6 +7,7 @@ below are imported on first use, so `import pushreduce` is fast and does not sta
 - `DistributedOptimizer` wraps a torch optimizer and synchronises the model with the algorithm that you choose.
   Its `prepare` gives each rank its part of one machine's batches.
 - `CompressionState` and `compression_hook` compress the gradients of any DDP script, also under plain torchrun.
+  `compress_gradients` gives that hook to a `Trainer` of Transformers or Lightning.
 - `mark_loss` says how a loss was reduced, if a message asks for that.
 - `DividedBatchSampler` and `SharedBatchSampler` divide or assign the batches of a loader that is not prepared.
 - `host_mesh` returns the device mesh over which the ranks of a host can shard a model with FSDP2.
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
     )
     from pushreduce.engine.sampler import SharedBatchSampler
     from pushreduce.integrations.ddp.compression_hook import CompressionState, compression_hook
+    from pushreduce.integrations.ddp.trainer_hook import compress_gradients
     from pushreduce.integrations.horovod_style import (
         Average,
         Max,
@@ -96,6 +98,7 @@ __all__ = [
     "broadcast_object",
     "broadcast_optimizer_state",
     "broadcast_parameters",
+    "compress_gradients",
     "compression_hook",
     "host_mesh",
     "init",
@@ -116,6 +119,7 @@ _MODULES = {
     "GraphSettings": "algorithms.base.shared_settings",
     "NeighbourAveraging": "algorithms.families.neighbour_averaging",
     "SharedBatchSampler": "engine.sampler",
+    "compress_gradients": "integrations.ddp.trainer_hook",
     "compression_hook": "integrations.ddp.compression_hook",
     "host_mesh": "engine.process",
     "init": "engine.process",

@@ -255,9 +255,22 @@ def store_of(group: Any) -> Any:
     return store
 
 
+def backend_of(group: Any, device: torch.device) -> Any:
+    """Returns the gloo or NCCL object that serves a process group's calls on a device."""
+    return group._get_backend(device)
+
+
+@contextmanager
+def as_one_call(backend: Any) -> Iterator[None]:
+    """Lets NCCL run the block's sends and receives together, and makes the current stream wait for them."""
+    backend._start_coalescing()
+    yield
+    backend._end_coalescing().wait()
+
+
 def timeout_of(group: Any, device: torch.device) -> timedelta:
     """Returns the timeout of a process group's calls on a device, or torch's default if its backend shows none."""
-    options = getattr(group._get_backend(device), "options", None)
+    options = getattr(backend_of(group, device), "options", None)
     return getattr(options, "_timeout", torch.distributed.constants.default_pg_timeout)
 
 

@@ -10,14 +10,17 @@ from test_documents import the_only
 from test_run import SCRIPTS, SECONDS
 from test_run_ddp import distance
 
-from pushreduce import CompressionState, compression_hook
+from pushreduce import CompressionState, compress_gradients, compression_hook
 
 SCRIPT = str(SCRIPTS / "with_hook.py")
 COMPARED = [
     *"widths bucket_views under_autocast joining static_graph skipped_last_bucket".split(),
-    *"sparse overflow retrying".split(),
+    *"sparse overflow retrying in_wrappers calling_in_pass joining_with_unused on_two_hosts".split(),
 ]
-OTHERS = "without_gloo subgroup unused_in_turns saving machinery unequal_bits failing".split()
+OTHERS = [
+    *"without_gloo subgroup unused_in_turns saving machinery in_distributed_checkpoint".split(),
+    *"resuming_many_buckets figures unequal_bits failing".split(),
+]
 FARTHEST = {32: 0.0, 16: 0.01, 8: 0.01, 4: 0.1, 3: 0.15, 2: 0.25, "auto": 0.15}
 """The distance from DDP's weights that each width may have, relative to how far those have moved."""
 
@@ -83,12 +86,29 @@ def test_only_the_rank_that_has_saved_residuals_takes_them_back(job):
         assert "belongs to a model with other trainable parameters" in each["error"]
 
 
+def test_a_distributed_checkpoint_gives_each_rank_its_own_residuals(job):
+    by_rank = [each["in_distributed_checkpoint"] for each in job[0]]
+    assert all(saved.any() and loaded.equal(saved) for saved, loaded in by_rank)
+    assert not by_rank[0][0].equal(by_rank[1][0])
+
+
+def test_a_state_is_loaded_into_a_first_pass_of_several_buckets(job):
+    assert job[0][0]["resuming_many_buckets"] == [5, 5]
+
+
+def test_the_state_has_figures_for_logging(job):
+    before, (bits, bits_per_weight, seconds) = job[0][0]["figures"]
+    assert (before, bits) == ((None, 0, 0.0), 4)
+    assert 4 < bits_per_weight < 6.5
+    assert seconds > 0
+
+
 def test_the_hook_starts_no_job_and_only_rank_0_says_what_auto_gives(job):
     results, output = job
     expected = {"has_same_handlers": True, "threads": ["MainThread", "averages"], "has_engine": False}
     assert [each["machinery"] for each in results] == [expected] * len(results)
     lines = [line for line in output.splitlines() if "pushreduce:" in line]
-    assert 0 < len(lines) <= 3  # That many scenarios use "auto".
+    assert 0 < len(lines) <= 7  # That many scenarios use "auto".
     assert all(line.endswith("the same model as DDP's") for line in lines)
 
 
@@ -118,7 +138,7 @@ def test_a_compiled_wrapper_takes_the_hook(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("library", ["lightning", "accelerate"])
+@pytest.mark.parametrize("library", ["lightning", "transformers", "accelerate"])
 def test_a_trainer_takes_the_hook(tmp_path, library):
     results, _ = results_in(tmp_path, 2, str(SCRIPTS / "trainer_with_hook.py"), library)
     assert_like_ddp(results)
@@ -146,6 +166,11 @@ def test_wrong_arguments_are_refused():
         compression_hook(CompressionState(), (torch.ones(1), torch.ones(1)))
     with pytest.raises(ValueError, match=r"pass a result of CompressionState.state_dict\(\)"):
         CompressionState().load_state_dict({"state": {}, "param_groups": []})
+
+
+def test_only_a_trainer_takes_the_line_for_trainers():
+    with pytest.raises(ValueError, match="pass a Trainer of Transformers or Lightning"):
+        compress_gradients(torch.nn.Linear(2, 2))
 
 
 def test_a_state_can_be_pickled_before_there_is_a_process_group():

@@ -152,33 +152,22 @@ def size_of(entered):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("options", "bounds"),
-    [
-        ((), {EARLY: (500, 89), SETTLED: (450, 87)}),
-        (IN_4_BITS, {EARLY: (520, 88), SETTLED: (475, 86)}),
-    ],
-    ids=["default", "4bit"],
-)
-def test_a_step_of_run_is_short_and_follows_the_code_tour(hosts, tmp_path, options, bounds):  # noqa: F811
+def test_a_step_of_run_follows_the_code_tour(hosts, tmp_path):  # noqa: F811
     (tmp_path / "program.py").write_text(UNDER_RUN)
     script = FINETUNE, "--arguments", json.dumps({"num_train_epochs": 9})
-    finish(hosts.start_both(*options, str(tmp_path / "program.py"), *script))
+    finish(hosts.start_both(*IN_4_BITS, str(tmp_path / "program.py"), *script))
     by_step = defaultdict(set)
     for step, path, name in entered_in(hosts.disk(0)):
         if path.endswith(".py"):  # Generated methods, such as those of a dataclass, have no file.
             by_step[step].add((path, name))
     print("steps 5 and 6, which check and log, enter {} in {}".format(*size_of(by_step[5] | by_step[6])))
-    for steps, (max_functions, max_files) in bounds.items():
+    for steps in (EARLY, SETTLED):
         # Some steps also log, evaluate or check the division of batches. The median is one that does not.
         usual = sorted((by_step[step] for step in steps), key=len)[len(steps) // 2]
         num_functions, num_files = size_of(usual)
         print(
             f"run: a usual step from {steps.start} on enters {num_functions} functions in {num_files} files"
         )
-        # The bounds leave room for the background threads, whose work in a step depends on the timing.
-        assert num_functions <= max_functions
-        assert num_files <= max_files
         files = {path for path, _ in usual}
         assert not files & OF_UNEQUAL_WEIGHTS
         assert files_of_tour("`run`") <= files

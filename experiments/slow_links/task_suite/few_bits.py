@@ -95,7 +95,7 @@ def _train(name: str, form: str, seed: int) -> tuple[Row, torch.Tensor]:
     def on_host(communicator: Communicator) -> int:
         # The hosts' weights are equal, so they share one model.
         early = compression_of_width(max(bits, EARLY_BITS))
-        buckets = GradientBuckets(communicator, trained, early, guards_spikes=True)
+        buckets = GradientBuckets(communicator, trained, early)
         for step in range(task.num_steps):
             if step == EARLY_ROUNDS:
                 buckets.set_compression(compression_of_width(bits))

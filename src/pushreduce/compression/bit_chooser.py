@@ -17,9 +17,10 @@ from typing import NamedTuple
 import torch
 
 from pushreduce.communication.interface.averaging import Averaging
+from pushreduce.communication.interface.communicator import Handle
 from pushreduce.communication.runtime.devices import gpu_memory
 from pushreduce.compression.bucket_messages import Wait
-from pushreduce.compression.link_probe import Link, gather, probe_link
+from pushreduce.compression.link_probe import MAX_ELEMENTS, Link, gather_async, probe_link
 from pushreduce.compression.round_timer import RoundTimer, RoundTimes
 from pushreduce.compression.setting import WIDTHS, compression_of_width
 
@@ -39,7 +40,7 @@ _SLACK_OF_PROBE = 2.0
 EARLY_ROUNDS, EARLY_BITS = 20, 4
 """The first rounds keep at least this many bits, because their errors shape the rest of the training."""
 _FEWEST_BITS = {2: 2, 4: 4}
-"""The narrowest width that keeps the uncompressed model, for up to so many senders. More senders take 8 bits."""
+"""The narrowest width that keeps the uncompressed model, for up to so many hosts. More hosts take 8 bits."""
 _COPIES_OF_RESIDUALS = 3
 """The float32 copies of the weights that fewer than 16 bits take: the residuals, the messages and the means."""
 _COPIES_OF_OPTIMIZER = 2
@@ -72,14 +73,23 @@ class BitChooser:
     """One rank's choice of the width, which is the same on all ranks. `GradientBuckets` reports its rounds to it.
 
     Args:
+        communicator: carries the gradients, so its speed is measured.
+        control: carries the ranks' times.
         name: the prefix of the names of its averages.
         has_residuals: whether it may take the memory for residuals, which fewer than 16 bits need.
     """
 
     def __init__(
-        self, communicator: Averaging, parameters: Sequence[torch.Tensor], name: str, *, has_residuals: bool
+        self,
+        communicator: Averaging,
+        control: Averaging,
+        parameters: Sequence[torch.Tensor],
+        name: str,
+        *,
+        has_residuals: bool,
     ) -> None:
         self._communicator = communicator
+        self._control = control
         self._parameters = parameters
         self._name = name
         self._has_residuals = has_residuals
@@ -90,6 +100,9 @@ class BitChooser:
         self.settled: Timing | None = None
         """The width at which the latest search has ended."""
         self._link = Link(0.0, 0.0)
+        self._has_probed = False
+        self._lap: tuple[Handle, int] | None = None
+        """The ranks' times of a lap that has yet to be judged, and its number of rounds."""
         self._fewest_bits = _EXACT
         self._has_room = False
         self._waits: dict[int, float] = {}
@@ -111,21 +124,33 @@ class BitChooser:
         """Whether the next round's width keeps a residual for each weight."""
         return self.bits < _ROUNDED
 
-    def begin(self, num_senders: int) -> None:
-        """Measures the link, and chooses the first width. It is collective."""
-        fitting = (bits for senders, bits in _FEWEST_BITS.items() if num_senders <= senders)
+    def begin(self, *, has_all_parameters: bool) -> None:
+        """Measures the link, and chooses the first width. Call it again for further parameters. It is collective."""
+        num_hosts = self._communicator.hosts.count
+        fitting = (bits for hosts, bits in _FEWEST_BITS.items() if num_hosts <= hosts)
         self._fewest_bits = next(fitting, 8) if self._has_residuals else _ROUNDED
         wait = methodcaller("wait")
-        self._probe(wait)
-        by_rank = gather(self._communicator, [self._has_own_room()], self._name, wait)
-        self._has_room = all(has_room for (has_room,) in by_rank)
+        self._judge_lap(wait)
+        if not self._has_probed:
+            self._probe(wait, self._num_elements if has_all_parameters else MAX_ELEMENTS)
+        self._has_room = bool(wait(gather_async(self._control, [self._has_own_room()], self._name)).all())
         widths = self._allowed_widths()
         longest = max(_MAX_FIRST_SECONDS, _FAST_SECONDS_PER_ELEMENT * self._num_elements)
         self.bits = next((bits for bits in widths if self._transfer(bits) <= longest), widths[-1])
         self.timer.restart()
 
-    def end_round(self, wait: Wait) -> None:
-        """Counts a round, after which `bits` may be different. It is collective."""
+    def begin_sending(self) -> None:
+        """Notes the start of a bucket, after which `bits` may be different on a rank that has been idle."""
+        self._judge_lap(methodcaller("wait"))
+        self.timer.begin_sending()
+
+    def end_round(self, wait: Wait, *, is_idle: bool = False) -> None:
+        """Counts a round, after which `bits` may be different. It is collective.
+
+        Args:
+            is_idle: whether this rank only accompanies the others, as under DDP's `join()`. They may be waiting for it
+                in another call, so it takes their times only in its next round.
+        """
         self.timer.end_round()
         self._num_rounds += 1
         self.fewest_bits_used = min(self.fewest_bits_used, self.bits)
@@ -135,18 +160,27 @@ class BitChooser:
             self._is_searching = True
         if self.timer.num_rounds < self._lap_rounds and not ends_early_rounds:
             return
-        self.may_have_news = True
         num_rounds = self.timer.num_rounds
-        by_rank = gather(self._communicator, [*self.timer.take(), self._has_own_room()], self._name, wait)
-        self._has_room = self.fewest_bits_used < _ROUNDED or all(row[-1] for row in by_rank)
+        own = [*self.timer.take(), self._has_own_room(), is_idle]
+        self._lap = gather_async(self._control, own, self._name), num_rounds
+        if not is_idle:
+            self._judge_lap(wait)
+
+    def _judge_lap(self, wait: Wait) -> None:
+        if self._lap is None:
+            return
+        (handle, num_rounds), self._lap = self._lap, None
+        self.may_have_news = True
+        *by_rank, have_room, are_idle = wait(handle).T.tolist()
+        self._has_room = self.fewest_bits_used < _ROUNDED or all(have_room)
         # The other ranks have also waited for this one.
-        times = min((RoundTimes(*row[:-1]) for row in by_rank), key=lambda times: times.waiting)
+        times = min(map(RoundTimes, *by_rank, strict=True), key=lambda times: times.waiting)
         if self._is_warming_up:
             self._after_first_round(times)
         elif self._is_searching:
             self._search(times, num_rounds)
-        elif self._is_outdated(times, num_rounds):
-            self._probe(wait)
+        elif self._is_outdated(times, num_rounds) and not any(are_idle):
+            self._probe(wait, self._num_elements)
             self._waits = {}
             self._search(times, num_rounds)
         self.timer.restart()
@@ -282,9 +316,10 @@ class BitChooser:
         share = compression_of_width(bits).bits_per_value / _EXACT
         return share * self._num_elements * self._link.seconds_per_element
 
-    def _probe(self, wait: Wait) -> None:
+    def _probe(self, wait: Wait, num_elements: int) -> None:
+        self._has_probed = True
         device = self._parameters[0].device
-        self._link = probe_link(self._communicator, self._num_elements, device, self._name, wait)
+        self._link = probe_link(self._communicator, num_elements, device, self._name, wait)
 
     def _has_own_room(self) -> bool:
         """Returns whether this rank's device has the memory for residuals, beside the steps' peak."""

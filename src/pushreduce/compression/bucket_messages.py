@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from itertools import batched
 
 import numpy as np
 import torch
@@ -12,9 +13,13 @@ from pushreduce import torch_private
 from pushreduce.communication.interface.averaging import Averaging
 from pushreduce.communication.interface.communicator import Handle, dtype_of_sum
 from pushreduce.communication.interface.deferred_mean import DeferredMean
+from pushreduce.communication.interface.host_average import HostAverage, PlainFormat
+from pushreduce.communication.interface.stages import Stages
 from pushreduce.communication.interface.wire_format import WireFormat
 from pushreduce.compression.compressors import CombinedHandle, Compressor
 from pushreduce.compression.error_feedback import Tensors, views_of
+from pushreduce.compression.factored.codec import FactoredFormat
+from pushreduce.compression.factored.layout import Matrix, spans_of
 
 Gradients = Mapping[int, torch.Tensor | None]
 """Gradients by parameter index, where None stands for zeros."""
@@ -38,32 +43,33 @@ class Message(ABC):
         self._handle: Handle | None = None
 
     @abstractmethod
-    def start(self, gradients: Gradients, weight: float, buffer: torch.Tensor | None) -> None:
-        """Starts the average. If `buffer` is given, it holds exactly these gradients, and may take their mean."""
+    def start(self, gradients: Gradients, weight: float) -> None:
+        """Starts averaging `weight` times the gradients, which may be changed at once."""
 
     def finish(self, wait: Wait) -> torch.Tensor:
-        """Waits for the average, and returns the means as one vector of the parameters' dtype."""
+        """Waits for the average, and returns the means as one vector."""
         assert self._handle is not None
-        mean = wait(self._handle).to(self._parameters[0].dtype)
+        mean = wait(self._handle)
         self._handle = None
         return mean
+
+    def sum_of(self, mean: torch.Tensor) -> torch.Tensor:
+        """Returns a scalar that is finite if the result of `finish` is."""
+        return mean.sum(dtype=torch.float32)
 
     def views(self, flat: torch.Tensor) -> dict[int, torch.Tensor]:
         """Returns each parameter's part of a vector, in its shape and strides."""
         return dict(zip(self.indices, views_of(flat, self._parameters), strict=True))
 
-    def _packed(self, gradients: Gradients, weight: float, buffer: torch.Tensor | None) -> torch.Tensor:
-        """Returns `weight` times the gradients as one vector, which is `buffer` if that has the right dtype."""
-        if buffer is None or buffer.dtype != self._dtype:
-            buffer = self._unused_vector()
-            pairs = [(view, gradients[index]) for index, view in self.views(buffer).items()]
-            if missing := [view for view, gradient in pairs if gradient is None]:
-                torch_private.foreach_zero_(missing)
-            if present := [(view, gradient) for view, gradient in pairs if gradient is not None]:
-                torch_private.foreach_copy_(
-                    [view for view, _ in present], [gradient for _, gradient in present]
-                )
-        return buffer if weight == 1.0 else buffer.mul_(weight)
+    def _packed(self, gradients: Gradients, weight: float) -> torch.Tensor:
+        """Returns `weight` times the gradients as one vector."""
+        flat = self._unused_vector()
+        pairs = [(view, gradients[index]) for index, view in self.views(flat).items()]
+        if missing := [view for view, gradient in pairs if gradient is None]:
+            torch_private.foreach_zero_(missing)
+        if present := [(view, gradient) for view, gradient in pairs if gradient is not None]:
+            torch_private.foreach_copy_([view for view, _ in present], [gradient for _, gradient in present])
+        return flat if weight == 1.0 else flat.mul_(weight)
 
     def _unused_vector(self) -> torch.Tensor:
         """Returns a vector in which no earlier mean is still in use.
@@ -84,16 +90,110 @@ class Message(ABC):
         return vector
 
 
-class ExactMessage(Message):
-    """Sends the gradients as they are."""
+class FlatMessage(Message):
+    """A message that replaces a vector of the gradients with their mean, without any work for the thread that waits."""
 
     def __init__(self, communicator: Averaging, name: str, parameters: Tensors) -> None:
         super().__init__(communicator, name, parameters, next(iter(parameters.values())).dtype)
-        self.num_bytes = self._num_elements * self._dtype.itemsize
 
-    def start(self, gradients: Gradients, weight: float, buffer: torch.Tensor | None) -> None:
-        flat = self._packed(gradients, weight, buffer)
-        self._handle = self._communicator.average_async(flat, self._name, out=flat)
+    def start(self, gradients: Gradients, weight: float) -> None:
+        self.start_in_place(self._packed(gradients, weight))
+
+    def start_in_place(self, flat: torch.Tensor) -> Handle:
+        """Starts averaging a vector of any floating-point dtype that holds the gradients in their strides."""
+        self._handle = self._average(flat)
+        return self._handle
+
+    @abstractmethod
+    def _average(self, flat: torch.Tensor) -> Handle: ...
+
+
+class ExactMessage(FlatMessage):
+    """Sends the gradients as they are."""
+
+    def _average(self, flat: torch.Tensor) -> Handle:
+        self.num_bytes = flat.nbytes
+        return self._communicator.average_async(flat, self._name, out=flat)
+
+
+class HalfMessage(FlatMessage):
+    """Sends one message for each host in 16 bits, and drops the errors."""
+
+    def __init__(self, communicator: Averaging, name: str, parameters: Tensors) -> None:
+        super().__init__(communicator, name, parameters)
+        self._plan = HostAverage(communicator.hosts, PlainFormat(torch.bfloat16), self._num_elements)
+        self.num_bytes = self._plan.num_bytes
+
+    def _average(self, flat: torch.Tensor) -> Handle:
+        return self._communicator.run_stages_async(flat, self._name, self._plan.stages(flat, flat[:0]))
+
+
+class FactoredMessage(FlatMessage):
+    """Sends one message for each host in the factored format. A rank keeps the errors of the values that it encodes."""
+
+    def __init__(self, communicator: Averaging, name: str, parameters: Tensors, bits: int) -> None:
+        super().__init__(communicator, name, parameters)
+        self._residual = self._parameters[0].new_zeros(self._num_elements, dtype=torch.float32)
+        self._total = self._residual.new_zeros(())
+        by_index = zip(
+            self.indices, self._residual.split([each.numel() for each in self._parameters]), strict=True
+        )
+        self.residuals = {
+            index: residual
+            for index, residual in by_index
+            if any(span.is_matrix for span in spans_of([parameters[index]]))
+        }
+        """The matrices' residuals, each as a vector in its parameter's memory order."""
+        self._has_adopted = False
+        self.set_bits(bits)
+
+    def set_bits(self, bits: int) -> None:
+        """Changes the width between two rounds."""
+        self._format = FactoredFormat(self._parameters, bits)
+        self._plan = HostAverage(self._communicator.hosts, self._format, self._num_elements)
+        self.num_bytes = self._plan.num_bytes
+
+    def adopt(self, residuals: Tensors) -> None:
+        """Replaces the residuals with some that have their parameters' shapes. The others become zero."""
+        self._residual.zero_()
+        views = self.views(self._residual)
+        for index, residual in residuals.items():
+            views[index].copy_(residual)
+        self._has_adopted = bool(residuals)
+
+    def reset_unless(self, is_finite: torch.Tensor) -> None:
+        """Sets the residuals to zero unless the boolean scalar is true, without waiting for an accelerator."""
+        if not (is_finite.is_cpu and is_finite):
+            self._residual.mul_(is_finite.to(self._residual.device))
+
+    def sum_of(self, mean: torch.Tensor) -> torch.Tensor:
+        return self._total
+
+    def _average(self, flat: torch.Tensor) -> Handle:
+        if self._has_adopted:
+            self._hand_over_residuals(flat)
+        return self._communicator.run_stages_async(flat, self._name, self._stages(flat))
+
+    def _stages(self, flat: torch.Tensor) -> Stages:
+        yield from self._plan.stages(flat, self._residual)
+        # A caller may change the mean as soon as it is there.
+        torch.sum(flat, 0, dtype=torch.float32, out=self._total)
+
+    def _hand_over_residuals(self, flat: torch.Tensor) -> None:
+        """Adds to the gradients the residuals that this rank does not encode, so that they reach the rank that does."""
+        self._has_adopted = False
+        matrices = [piece for piece in self._format.pieces(self._plan.parts) if isinstance(piece, Matrix)]
+        bounds = [0, *(bound for piece in matrices for bound in (piece.start, piece.stop)), len(flat)]
+        for start, stop in batched(bounds, 2, strict=True):
+            if start < stop:
+                gradient, residual = flat[start:stop], self._residual[start:stop]
+                gradient.add_(due := due_part(residual, gradient))
+                residual.sub_(due)
+
+
+def due_part(residual: torch.Tensor, gradient: torch.Tensor) -> torch.Tensor:
+    """Returns a residual without the values whose gradient is zero, which must stay zero as that of a pruned weight."""
+    return residual * (gradient != 0)
 
 
 class RoundedMessage(Message):
@@ -104,8 +204,8 @@ class RoundedMessage(Message):
         self._rounding = rounding.with_errors_of(np.empty(0, dtype=np.int64))
         self.num_bytes = rounding.num_bytes(self._num_elements)
 
-    def start(self, gradients: Gradients, weight: float, buffer: torch.Tensor | None) -> None:
-        flat = self._packed(gradients, weight, buffer)
+    def start(self, gradients: Gradients, weight: float) -> None:
+        flat = self._packed(gradients, weight)
         mean = DeferredMean()
         handle = self._communicator.average_deferred_async(flat, self._name, self._rounding, mean)
 
@@ -124,21 +224,17 @@ class CompressedMessage(Message):
     ) -> None:
         super().__init__(communicator, name, parameters, compressor.dtype)
         self.compressor = compressor
+        self.residuals = compressor.feedback.residuals
         self.num_bytes = compressor.num_bytes
 
-    def start(self, gradients: Gradients, weight: float, buffer: torch.Tensor | None) -> None:
+    def start(self, gradients: Gradients, weight: float) -> None:
         values = {index: gradient for index in self.indices if (gradient := gradients[index]) is not None}
         if weight == 1.0:
-            out = buffer if buffer is not None and buffer.dtype == self._dtype else self._unused_vector()
+            out = self._unused_vector()
         else:  # A compressor would weight the residuals too, which belong to steps with other weights.
-            out = self._packed(gradients, weight, buffer)
+            out = self._packed(gradients, weight)
             values = {index: view for index, view in self.views(out).items() if index in values}
-        if self.compressor.spikes is not None:
-            self.compressor.spikes.before_sending(values)
         self._handle = self.compressor.average_async(values, self._name, out=out)
 
-    def finish(self, wait: Wait) -> torch.Tensor:
-        mean = super().finish(wait)
-        if self.compressor.spikes is not None:
-            self.compressor.spikes.after_receiving(self.views(mean))
-        return mean
+    def reset_unless(self, is_finite: torch.Tensor) -> None:
+        self.compressor.feedback.reset_unless(is_finite)

@@ -15,7 +15,6 @@ from pushreduce.compression.formats import format_named
 from pushreduce.compression.matrices import restore_factors
 from pushreduce.compression.projection import Projection
 from pushreduce.compression.setting import Compression
-from pushreduce.compression.spikes import SpikeGuard
 
 
 class Compressor(ABC):
@@ -25,8 +24,6 @@ class Compressor(ABC):
     """
 
     feedback: ErrorFeedback
-    spikes: SpikeGuard | None = None
-    """If it is set, the caller shows it the values before each average, and the means afterwards."""
     num_bytes: int
     """The bytes of one average for `Stats.bytes_sent`: an all-reduce of that size would load the links equally."""
 
@@ -58,23 +55,13 @@ class Compressor(ABC):
             weight: a positive factor, such as this rank's batch size.
         """
 
-    def take_back(self, values: Tensors) -> None:
-        """Adds values to the residuals that are no rounding errors, so that the next message carries all of them."""
-        self.feedback.add(values)
-        if self.spikes is not None:
-            self.spikes.spare(values)
-
     def state_dict(self) -> dict[str, Any]:
         """Returns the live state. Its entry "rests" holds the residuals by index."""
-        state = {"rests": self.feedback.residuals}
-        return state if self.spikes is None else {**state, "bases": [self.spikes.norms, self.spikes.shares]}
+        return {"rests": self.feedback.residuals}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restores the state of any compressor, or resets it for an empty one. See also `load_states`."""
         self.feedback.restore(state.get("rests", {}))
-        if self.spikes is not None:
-            first = [torch.zeros_like(self.spikes.norms), torch.ones_like(self.spikes.shares)]
-            self.spikes.norms, self.spikes.shares = restore_factors(state.get("bases", ()), first)
 
     def _survive_overflow(self, mean: torch.Tensor) -> None:
         if self._may_overflow:

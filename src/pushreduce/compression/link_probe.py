@@ -8,10 +8,11 @@ from typing import NamedTuple
 import torch
 
 from pushreduce.communication.interface.averaging import Averaging
+from pushreduce.communication.interface.communicator import Handle
 from pushreduce.compression.bucket_messages import Wait
 
 _FIRST_ELEMENTS = 1 << 12
-_MAX_ELEMENTS = 1 << 22
+MAX_ELEMENTS = 1 << 22
 _MAX_GROWTH = 16
 _ENOUGH_SECONDS = 0.1
 _ENOUGH_LATENCIES = 3.0
@@ -26,11 +27,11 @@ class Link(NamedTuple):
     seconds_per_element: float
 
 
-def gather(communicator: Averaging, own: Sequence[float], name: str, wait: Wait) -> list[list[float]]:
-    """Returns the numbers of every rank, with the same bits on all. It is collective."""
+def gather_async(communicator: Averaging, own: Sequence[float], name: str) -> Handle:
+    """Starts to collect a row of numbers from every rank, with the same bits on all."""
     rows = torch.zeros(communicator.size, len(own), dtype=torch.float32, device="cpu")
     rows[communicator.rank] = torch.tensor(own, dtype=torch.float32, device="cpu") * communicator.size
-    return wait(communicator.average_async(rows, name)).tolist()
+    return communicator.average_async(rows, name)
 
 
 def probe_link(
@@ -44,12 +45,12 @@ def probe_link(
         values = torch.rand(size, generator=generator, dtype=torch.float32, device="cpu").to(device)
         began_at = communicator.clock.now()
         wait(communicator.average_async(values, f"{name}.{size}", out=values))[-1].item()
-        by_rank = gather(communicator, [communicator.clock.now() - began_at], name, wait)
-        return min(seconds for (seconds,) in by_rank)  # The others have also waited for that rank.
+        by_rank = wait(gather_async(communicator, [communicator.clock.now() - began_at], name))
+        return float(by_rank.min())  # The others have also waited for that rank.
 
     latency = min(seconds_of(1), seconds_of(1))
     enough = max(_ENOUGH_SECONDS, _ENOUGH_LATENCIES * latency)
-    largest = max(min(num_elements, _MAX_ELEMENTS), 1)
+    largest = max(min(num_elements, MAX_ELEMENTS), 1)
     size = min(_FIRST_ELEMENTS, largest)
     while (transfer := seconds_of(size) - latency) < enough and size < largest:
         size = min(int(size * min(_MARGIN * enough / max(transfer, 1e-9), _MAX_GROWTH)), largest)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from statistics import median_low
 from typing import Any, NamedTuple
 
@@ -62,12 +64,38 @@ class RoundTimer:
         return RoundTimes(*map(median_low, zip(*map(_times_of, rounds), strict=True)))
 
     def _mark(self) -> Any:
-        device = self._parameters[0].device
-        if device.type != "cuda":
-            return self._clock.now()
-        event = torch.cuda.Event(enable_timing=True)
-        event.record(torch.cuda.current_stream(device))
-        return event
+        return _mark(self._clock, self._parameters[0].device)
+
+
+class WaitTimer:
+    """Adds up the time for which a device has waited, without ever waiting for it."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._seconds = 0.0
+        self._unread: deque[tuple[Any, Any]] = deque()
+
+    @contextmanager
+    def waiting(self, device: torch.device) -> Iterator[None]:
+        """Surrounds a wait of the CPU, or of a GPU's current stream."""
+        start = _mark(self._clock, device)
+        yield
+        self._unread.append((start, _mark(self._clock, device)))
+        self.seconds()
+
+    def seconds(self) -> float:
+        """Returns the total of the waits that have ended."""
+        while self._unread and (isinstance(end := self._unread[0][1], float | int) or end.query()):
+            self._seconds += _seconds(*self._unread.popleft())
+        return self._seconds
+
+
+def _mark(clock: Clock, device: torch.device) -> Any:
+    if device.type != "cuda":
+        return clock.now()
+    event = torch.cuda.Event(enable_timing=True)
+    event.record(torch.cuda.current_stream(device))
+    return event
 
 
 def _times_of(marks: Sequence[Any]) -> RoundTimes:

@@ -24,15 +24,7 @@ _SPARSE_BLOCK = 4096
 _BITS_PER_KEPT_VALUE = 16
 _BITS_OF_FACTORS = 0.5
 """The typical bits per value that a factored format spends on its directions and scales."""
-_FORMAT_OF_WIDTH = {
-    32: "none",
-    16: "bfloat16",
-    8: "8bit",
-    4: "4bit:factored",
-    3: "3bit:factored",
-    2: "2bit:factored",
-}
-WIDTHS = tuple(_FORMAT_OF_WIDTH)
+WIDTHS = (32, 16, 8, 4, 3, 2)
 """The numbers of bits in which gradients can travel, in descending order."""
 
 
@@ -46,6 +38,8 @@ class Compression:
     """The size of a value in a long message, including scales and indices. For low rank, see `share_of`."""
     rank: int | None = None
     """The rank of low-rank compression."""
+    width: int | None = None
+    """The bits of a format that sends one message for each bucket and host. See `compression_of_width`."""
 
     @property
     def is_none(self) -> bool:
@@ -84,8 +78,8 @@ def compression_named(text: str) -> Compression:
         return Compression()
     if word == "auto":
         return Compression(word)
-    if match := re.fullmatch(r"([432])[-_ ]?bits?:factored", word):
-        return Compression(f"{match[1]}bit:factored", int(match[1]) + _BITS_OF_FACTORS)
+    if match := re.fullmatch(r"([8432])[-_ ]?bits?:factored", word):
+        return compression_of_width(int(match[1]))
     word = _ABBREVIATIONS.get(word, word)
     if word in SIXTEEN_BITS:
         return Compression(word, 16.0)
@@ -104,8 +98,12 @@ def compression_named(text: str) -> Compression:
 
 @cache
 def compression_of_width(bits: int) -> Compression:
-    """Returns the format for gradients that has one of the `WIDTHS`."""
-    return compression_named(_FORMAT_OF_WIDTH[bits])
+    """Returns the format for gradients that has one of the `WIDTHS`. Only the factored ones keep residuals."""
+    if bits == 32:
+        return Compression()
+    if bits == 16:
+        return Compression("bfloat16", bits, width=bits)
+    return Compression(f"{bits}bit:factored", bits + _BITS_OF_FACTORS, width=bits)
 
 
 def num_factor_elements(rank: int, shape: Sequence[int]) -> int:

@@ -29,13 +29,6 @@ def weights_of(model):
 
 def with_lightning(bits):
     import lightning
-    from lightning.pytorch.overrides.distributed import _register_ddp_comm_hook
-    from lightning.pytorch.strategies import DDPStrategy
-
-    class Strategy(DDPStrategy):
-        def _register_ddp_hooks(self):
-            """Does on a CPU what Lightning does only on a GPU."""
-            _register_ddp_comm_hook(self.model, self._ddp_comm_state, self._ddp_comm_hook)
 
     class Module(lightning.LightningModule):
         def __init__(self):
@@ -48,22 +41,49 @@ def with_lightning(bits):
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), 0.5)
 
-    strategy = Strategy()
-    if bits is not None:
-        strategy = Strategy(
-            ddp_comm_state=pushreduce.CompressionState(bits), ddp_comm_hook=pushreduce.compression_hook
-        )
     trainer = lightning.Trainer(
         accelerator="cpu",
         devices=int(os.environ["WORLD_SIZE"]),
-        strategy=strategy,
+        strategy="ddp",
         max_epochs=1,
         accumulate_grad_batches=2,
         gradient_clip_val=0.1,
         barebones=True,
     )
+    if bits is not None:
+        pushreduce.compress_gradients(trainer, bits)
     trainer.fit(module := Module(), new_loader())
     return module
+
+
+def with_transformers(bits):
+    import transformers
+
+    class Model(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.model = new_model()
+
+        def forward(self, inputs, labels):
+            return {"loss": nn.functional.mse_loss(self.model(inputs), labels)}
+
+    options = {
+        "use_cpu": True,
+        "optim": "sgd",
+        "learning_rate": 0.5,
+        "report_to": "none",
+        "save_strategy": "no",
+    }
+    arguments = transformers.TrainingArguments(
+        "output", max_steps=8, gradient_accumulation_steps=2, **options
+    )
+    rows = [{"inputs": inputs, "labels": labels} for inputs, labels in new_loader().dataset]
+    trainer = transformers.Trainer(model := Model(), arguments, train_dataset=rows)
+    if bits is not None:
+        pushreduce.compress_gradients(trainer, bits)
+    trainer.train()
+    trainer.train()
+    return model
 
 
 def with_accelerate(bits):
@@ -94,7 +114,7 @@ def with_accelerate(bits):
 
 
 if __name__ == "__main__":
-    train = {"lightning": with_lightning, "accelerate": with_accelerate}[sys.argv[1]]
+    train = globals()[f"with_{sys.argv[1]}"]
     start = weights_of(new_model())
     results = {bits: {"start": start, "end": weights_of(train(bits))} for bits in (None, 32, 4)}
     torch.save(results, f"rank{os.environ['RANK']}.pt")

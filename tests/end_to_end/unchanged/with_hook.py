@@ -9,11 +9,14 @@ import signal
 import sys
 import threading
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from datetime import timedelta
 
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_wrapper
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
@@ -285,6 +288,110 @@ def saving():
     }
 
 
+def in_distributed_checkpoint():
+    """Returns the residuals before and after, and whether a checkpoint from before the ranks' own keys opens."""
+    wrapper, resumed = wrapped(Model(), 4), CompressionState(4)
+    train(wrapper, losses(wrapper, 2))
+    dcp.save({"hook": wrapper.state}, checkpoint_id="checkpoint")
+    dcp.load({"hook": resumed}, checkpoint_id="checkpoint")
+    earlier = {key: wrapper.state.state_dict()[key] for key in ("position", "shapes", "residuals")}
+    dcp.save({"hook": earlier}, checkpoint_id="earlier")
+    planner = dcp.DefaultLoadPlanner(allow_partial_load=True)
+    dcp.load({"hook": CompressionState(4)}, checkpoint_id="earlier", planner=planner)
+    return [flat(state.state_dict()["residuals"].values()) for state in (wrapper.state, resumed)]
+
+
+def resuming_many_buckets():
+    """Returns how many residuals come back, where the first pass has several buckets and dtypes."""
+    counts = []
+    for options in ({"static_graph": True}, {"find_unused_parameters": True}):
+        first, second = (wrapped(Model(), 4, **options, **SMALL_BUCKETS) for _ in range(2))
+        train(first, losses(first, 3))
+        second.state.load_state_dict(saved := first.state.state_dict())
+        for loss in losses(second, 1):
+            (0 * loss).backward()  # The residuals of zero gradients wait.
+        loaded = second.state.state_dict()["residuals"]
+        counts.append(
+            sum(each.any() and each.equal(loaded[place]) for place, each in saved["residuals"].items())
+        )
+    return counts
+
+
+def in_wrappers():
+    """Torch's wrapper for float16 is inside one that waits for each bucket's future."""
+
+    def waiting(state, bucket):
+        (future := fp16_compress_wrapper(compression_hook)(state, bucket)).wait()
+        return future
+
+    def run(bits):
+        wrapper = DistributedDataParallel(Model(), find_unused_parameters=True, **SMALL_BUCKETS)
+        if bits is not WITHOUT_HOOK:
+            wrapper.register_comm_hook(CompressionState(bits), waiting)
+        return train(wrapper)
+
+    return compared(run, ("auto", 16, 2))
+
+
+def calling_in_pass():
+    """From the second step on, rank 0 calls another group after its last bucket, and the others before theirs."""
+    other = dist.new_group(timeout=timedelta(seconds=60))
+
+    def run(bits):
+        wrapper = wrapped(Model(), bits, **SMALL_BUCKETS)
+        start = train(wrapper, losses(wrapper, 1))["start"]
+
+        def steps():
+            for loss in losses(wrapper):
+                if dist.get_rank() > 0:
+                    loss.register_hook(lambda _: dist.barrier(other))
+                yield loss
+
+        def before_forward(_, arguments):
+            if dist.get_rank() == 0:
+                arguments[0].requires_grad_().register_hook(lambda _: dist.barrier(other))
+
+        wrapper.module.register_forward_pre_hook(before_forward)
+        return train(wrapper, steps()) | {"start": start}
+
+    return compared(run, ("auto", 32, 4))
+
+
+def joining_with_unused():
+    """DDP makes a call of its own after the last bucket, which a rank without batches reaches only after its hook."""
+
+    def run(bits):
+        wrapper = wrapped(Model(), bits, find_unused_parameters=True, **SMALL_BUCKETS)
+        start = flat(wrapper.parameters())
+        with wrapper.join():
+            if dist.get_rank() > 0:
+                train(wrapper)
+        return {"start": start, "end": flat(wrapper.parameters())}
+
+    return compared(run, ("auto", 4))
+
+
+def on_two_hosts():
+    """The last rank has a host of its own, which the hook finds."""
+    from pushreduce.communication.torch_distributed import bootstrap
+
+    own_greeting = bootstrap.own_greeting
+    host = str(dist.get_rank() == dist.get_world_size() - 1)
+    bootstrap.own_greeting = lambda store_host: replace(own_greeting(store_host), machine=host)
+    results = compared(lambda bits: train(wrapped(Model(), bits, **SMALL_BUCKETS)), ("auto", 16, 2))
+    bootstrap.own_greeting = own_greeting
+    return results
+
+
+def figures():
+    wrapper = wrapped(Model(), 4)
+    state = wrapper.state
+    before = state.current_bits, state.bytes_sent, state.seconds_waited
+    train(wrapper)
+    bits_per_weight = 8 * state.bytes_sent / NUM_STEPS / len(flat(wrapper.parameters()))
+    return before, (state.current_bits, bits_per_weight, state.seconds_waited)
+
+
 def machinery():
     """Returns what the hook has left in this process."""
     before = signal.getsignal(signal.SIGTERM), sys.excepthook
@@ -302,8 +409,7 @@ def failing():
     group = dist.new_group()
     wrapper = wrapped(Model(), 4, process_group=group)
     train(wrapper)
-    for lane in wrapper.state._averager._link.averaging._beside._lanes:
-        lane.timeout = timedelta(seconds=0.1)
+    wrapper.state._averager._link.control.timeout = timedelta(seconds=0.1)
     error = ""
     try:
         train(wrapper, losses(wrapper, int(dist.get_rank() == 0)))

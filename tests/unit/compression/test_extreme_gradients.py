@@ -8,7 +8,7 @@ from pushreduce.compression.buckets import GradientBuckets
 from pushreduce.compression.setting import compression_named
 
 FORMATS = [
-    *(f"{bits}bit:factored" for bits in (4, 3, 2)),
+    *(f"{bits}bit:factored" for bits in (8, 4, 3, 2)),
     *(f"{bits}bit{rotation}" for bits in (8, 4, 3, 2, 1) for rotation in ("", ":hadamard")),
     *("bfloat16", "topk:0.1", "lowrank:2"),
 ]

@@ -87,7 +87,9 @@ def test_no_value_is_lost_when_the_buckets_and_the_format_change(num_ranks):
 
     balances = SimulatedCluster(num_ranks).run(body)
     for index in MATRICES:
-        assert sum(balance[index] for balance in balances).abs().max() < 1e-12
+        assert (
+            sum(balance[index] for balance in balances).abs().max() < 1e-5
+        )  # The factored format has float32.
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -97,15 +99,15 @@ def test_a_callers_buffer_takes_the_means(bits, dtype):
 
     def body(communicator):
         gradients = draw(torch.Generator().manual_seed(communicator.rank), parameters)
-        expected = average(build(communicator, bits, parameters, has_residuals=bits != 16), gradients)
-        buckets = build(communicator, bits, parameters, has_residuals=bits != 16)
+        expected = average(build(communicator, bits, parameters), gradients)
+        buckets = build(communicator, bits, parameters)
         views = {}
         for indices in BUCKETS:
             own = [parameters[index] for index in indices]
             buffer = torch.empty(sum(parameter.numel() for parameter in own), dtype=dtype)
             for index, view in zip(indices, views_of(buffer, own), strict=True):
                 views[index] = view.copy_(gradients[index])
-            buckets.send({index: views[index] for index in indices}, buffer=buffer)
+            buckets.send_in_place(indices, buffer)
         buckets.wait()
         torch.testing.assert_close(views, expected, rtol=0, atol=0)
 
@@ -132,7 +134,7 @@ def test_an_overflow_reaches_all_ranks_and_resets_all_residuals(index, num_ranks
 def test_the_errors_of_one_ranks_spike_do_not_return_in_the_next_step(bits, num_ranks):
     def body(communicator):
         random = torch.Generator().manual_seed(0)
-        buckets = build(communicator, bits, guards_spikes=True)
+        buckets = build(communicator, bits)
         factor = 10_000 if communicator.rank == 1 else 1
         average(buckets, {index: factor * gradient for index, gradient in draw(random).items()})
         gradients = draw(random)
@@ -145,7 +147,7 @@ def missing_share(compression, weights, noise):
     """Returns how much of the weighted gradients' sum the means of many steps lack, as a share of that sum."""
 
     def body(communicator):
-        buckets = GradientBuckets(communicator, PARAMETERS, compression, guards_spikes=True)
+        buckets = GradientBuckets(communicator, PARAMETERS, compression)
         random = torch.Generator().manual_seed(0)
         gradients = draw(random)
         factors = (1 + noise * torch.randn(60, generator=random)).abs().tolist()
@@ -167,13 +169,27 @@ def test_top_k_keeps_its_residuals_when_the_norms_vary():
     assert missing_share(compression_named("topk:0.1"), [1.0, 1.0], noise=0.3) < 0.15
 
 
-def test_a_gradient_of_zeros_sends_the_residual_instead_of_shrinking_it():
+@pytest.mark.parametrize("later_bits", [32, 16, 3])
+def test_a_gradient_that_has_become_zero_stays_zero_also_in_another_width(later_bits):
     def body(communicator):
         buckets = build(communicator, 3)
+        gradients = draw(torch.Generator().manual_seed(communicator.rank))
+        average(buckets, gradients)
+        buckets.set_compression(compression_of_width(later_bits))
+        gradients[0][::3, ::2] = 0
+        assert not average(buckets, gradients)[0][::3, ::2].any()
+
+    SimulatedCluster(3).run(body)
+
+
+def test_what_is_sent_again_arrives_even_where_the_next_gradient_is_zero():
+    def body(communicator):
+        buckets = build(communicator, 8)
         gradients = draw(torch.Generator().manual_seed(0))
-        first = average(buckets, gradients)[0]
-        second = average(buckets, {index: torch.zeros_like(each) for index, each in gradients.items()})[0]
-        assert torch.dist(first + second, gradients[0]) < 0.4 * torch.dist(first, gradients[0])
+        average(buckets, gradients)
+        buckets.send_again({0: gradients[0]})
+        mean = average(buckets, {index: torch.zeros_like(each) for index, each in gradients.items()})[0]
+        assert torch.dist(mean, gradients[0]) < 0.02 * gradients[0].norm()
 
     SimulatedCluster(2).run(body)
 

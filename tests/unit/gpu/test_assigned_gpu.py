@@ -80,7 +80,7 @@ def test_only_processes_that_share_a_gpu_by_accident_are_refused(
 def test_nccl_within_a_host_stays_on_loopback_by_default(environment, given, used):
     environment.pop("NCCL_SOCKET_IFNAME", None)
     environment.update(given)
-    host_memory._nccl_among(SimpleNamespace(rank=0, size=2), torch.distributed.HashStore(), CUDA)
+    host_memory.nccl_among(0, 2, torch.distributed.HashStore(), CUDA)
     assert environment["NCCL_SOCKET_IFNAME"] == used
 
 

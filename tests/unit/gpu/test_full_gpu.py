@@ -59,7 +59,7 @@ OFFLOADED = streaming(4, 1, 4, True)
 def cache_rotations(*_):
     """These constants are not scaled down, so they must not count for whichever test first needs them."""
     quantised._constants(torch.float32, CUDA)
-    quantised._rotation(256, torch.float16, CUDA)
+    quantised._rotation(torch.float16, CUDA)
 
 
 @pytest.fixture(autouse=True)

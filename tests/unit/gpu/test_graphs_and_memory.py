@@ -59,7 +59,7 @@ def test_a_captured_hook_averages_as_ddp_does_or_refuses(monkeypatch):
         buffer = torch.ones(8).to(CUDA)
         bucket = SimpleNamespace(buffer=lambda: buffer)
         on_nccl, on_ours = (
-            BucketAverager(HookLink(group, communicator), compression_named("auto"))
+            BucketAverager(HookLink(group, communicator, communicator), compression_named("auto"))
             for group in ("nccl", ProcessGroupOverMPI(coordinator_of(communicator)))
         )
         with pytest.MonkeyPatch.context() as patch:

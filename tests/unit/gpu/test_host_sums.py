@@ -14,6 +14,7 @@ from test_chunk_batches import Gloo, normal, oracle, small_batches  # noqa: F401
 from pushreduce.communication.interface.compressed_average import CompressedAverage
 from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.errors import CorruptMessageError
+from pushreduce.communication.runtime.stage_threads import transfer_by_gloo
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.communication.torch_distributed import host_sums
 from pushreduce.communication.torch_distributed.operations import Operation, Runner
@@ -25,17 +26,28 @@ pytestmark = pytest.mark.usefixtures("small_batches")
 
 def on_hosts(num_ranks, work, damages=False):
     """Returns `work(runner, rank)` of each rank. Only the leaders are able to send."""
-    posted = defaultdict(deque)
+    posted, posted_within = defaultdict(deque), defaultdict(deque)
 
     def body(communicator, _gpu):
         split = communicator.split_by_host()
         leaders = split.leaders and Gloo(split.leaders, posted, damages)
         places = split.host_of_rank
-        host = host_sums.HostSums(split.host, leaders, places[communicator.rank], max(places) + 1)
+        local = [rank for rank, place in enumerate(places) if place == places[communicator.rank]]
+        within = Gloo(communicator, posted_within, damages=False)
+
+        def transfer(device, stage):
+            transfer_by_gloo(within, range(num_ranks), None, "sums", stage)
+
+        host = host_sums.HostSums(
+            local, communicator.rank, transfer, leaders, places[communicator.rank], max(places) + 1
+        )
         mute = SimpleNamespace(rank=lambda: communicator.rank, size=lambda: num_ranks, is_point_to_point=True)
         return work(Runner(mute, lambda device: None, host), communicator.rank)
 
-    with patch.object(torch, "inference_mode", nullcontext), patch.object(host_sums, "_WINDOW_BYTES", 20_000):
+    with (
+        patch.object(torch, "inference_mode", nullcontext),
+        patch.object(host_sums, "_RECEIVED_BYTES", 20_000),
+    ):
         return run_on_fake_gpus(SimulatedCluster(num_ranks, ranks_per_host=RANKS_PER_HOST), body)
 
 

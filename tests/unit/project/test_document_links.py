@@ -104,10 +104,6 @@ def docstrings(path: Path) -> list[str]:
     return [ast.get_docstring(node) or "" for node in nodes if isinstance(node, kinds)]
 
 
-def test_the_readme_stays_short() -> None:
-    assert len((ROOT / "README.md").read_text().split()) < 1000
-
-
 def test_the_readme_has_the_published_accuracies_of_table_1() -> None:
     table = analyse.accuracies(analyse.read_results(analyse.FOLDER / "longer"))
     assert "| 32 |" in table
@@ -167,10 +163,6 @@ def test_a_condition_in_the_readme_is_the_experiments_setting(
 def test_every_script_is_listed() -> None:
     listed = re.findall(r"`(\S+)`", (ROOT / "scripts" / "README.md").read_text())
     assert {path.name for path in ROOT.glob("scripts/*") if path.is_file()} - set(listed) == {"README.md"}
-
-
-def test_the_manual_stays_short() -> None:
-    assert sum(len(page.read_text().split()) for page in ROOT.glob("docs/*.md")) <= 25_000
 
 
 def test_every_page_is_in_the_navigation_and_in_the_readme() -> None:

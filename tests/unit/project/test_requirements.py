@@ -29,8 +29,8 @@ PACKAGE_OF_MODULE = {
     "inotify_simple": "inotify-simple",
     "detect_secrets": "bc-detect-secrets",
 }
-FROM_ELSEWHERE = {"horovod", "PIL", "jinja2", "safetensors", "torchmetrics", "lightning_utilities"}
-"""`pushreduce install-horovod` compiles Horovod, Pillow comes with matplotlib, and the others with the trainers."""
+FROM_ELSEWHERE = {"horovod", "triton", "PIL", "jinja2", "safetensors", "torchmetrics", "lightning_utilities"}
+"""`pushreduce install-horovod` compiles Horovod. The others come with torch, matplotlib and the trainers."""
 
 
 def pinned() -> dict[str, str]:

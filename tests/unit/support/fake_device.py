@@ -39,6 +39,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from pushreduce.communication.simulated.exchange import Exchange
 from pushreduce.compression import wire
+from pushreduce.compression.factored import codec
 
 CUDA = torch.device("cuda", 0)
 
@@ -352,6 +353,7 @@ def _patch_cuda(patch, mode: _FakeGpus) -> None:
             super().set_result(result)
 
     patch(torch.futures, "Future", Future)
+    patch(codec, "has_kernels", lambda device: False)
     patch(torch.cuda, "reset_peak_memory_stats", reset_peak)
     if shards := sys.modules.get("pushreduce.engine.sharding.shards"):
         patch(shards, "pin", pin)

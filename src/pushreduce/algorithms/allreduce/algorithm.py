@@ -176,7 +176,6 @@ class AllReduceSGD(Algorithm):
             name=self._name("gradients"),
             seed=seed,
             has_residuals=not self.settings.without_residual,
-            guards_spikes=compression.is_auto,  # A named format follows its paper's equations.
         )
         large = set(new_buckets().large_among(range(len(self._trainable))))
         # Low-rank factors are small, and scripts' stored states hold the bases of a single message.
@@ -470,7 +469,7 @@ class AllReduceSGD(Algorithm):
             # A block with other values may not keep the zeros of a parameter that no rank has used.
             totals = contributions[: len(averages)].tolist()
             if unused := {index: averages[index] for index, total in enumerate(totals) if not total}:
-                self._buckets.keep_in_residuals(unused)
+                self._buckets.keep_discarded(unused)
             if divisors == WEIGHTED * num_contributing:
                 torch_private.foreach_mul_(averages, self.communicator.size)
             elif divisors > 0:
@@ -634,7 +633,7 @@ class AllReduceSGD(Algorithm):
                 continue
             if own is None:  # A residual travels only with a gradient, and the ranks' residuals must add up.
                 own = self._own[index] = torch.zeros_like(mean)
-            self._buckets.keep_in_residuals({index: mean - own})
+            self._buckets.send_again({index: mean - own})
 
     def after_finish(self) -> None:
         if self._statistics is not None:

@@ -77,8 +77,8 @@ class WireSettings(SharedSection):
     compression: str | None = field(default=None, kw_only=True)
     """The format of messages: none, bfloat16, float16, 8bit, 4bit, 3bit, 2bit, 1bit (add :hadamard to rotate the values
     first), topk:0.03 (the fraction kept) or lowrank:4. What a message leaves out is added to a later one
-    (error feedback), so it is not lost. SGP takes only the 16-bit formats. All-reduce also takes 4bit:factored,
-    3bit:factored, 2bit:factored and auto, which chooses the bits by timing steps. By default, nothing is compressed.
+    (error feedback), so it is not lost. SGP takes only the 16-bit formats. All-reduce also takes 8bit:factored
+    down to 2bit:factored, and auto, which chooses the bits by timing steps. By default, nothing is compressed.
     """
 
     SECTION = "wire"

@@ -9,6 +9,7 @@ import torch
 from pushreduce.communication.interface.clock import Clock
 from pushreduce.communication.interface.communicator import Handle
 from pushreduce.communication.interface.deferred_mean import DeferredMean
+from pushreduce.communication.interface.stages import Hosts, Stages
 from pushreduce.communication.interface.wire_format import WireFormat
 
 
@@ -17,9 +18,12 @@ class Averaging(Protocol):
 
     rank: int
     size: int
-    local_rank: int
     clock: Clock
-    sums_within_hosts: bool
+
+    @property
+    def hosts(self) -> Hosts: ...
+
+    def run_stages_async(self, values: torch.Tensor, name: str, stages: Stages) -> Handle: ...
 
     def average_async(
         self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None

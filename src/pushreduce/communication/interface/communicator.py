@@ -12,6 +12,7 @@ import pickle
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, NoReturn, Protocol
 
 import torch
@@ -21,6 +22,7 @@ from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.side_channel import ByteChannel, SideChannel
+from pushreduce.communication.interface.stages import Hosts, Stages
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.interface.wire_format import WireFormat
 
@@ -259,6 +261,31 @@ class Communicator(ABC):
         out = torch.empty_like(buffer)
         mean.add(lambda: buffer.copy_(out))
         return self.average_compressed_async(buffer, name, wire_format, out=out)
+
+    @cached_property
+    def hosts(self) -> Hosts:
+        """This rank's place among the hosts, for `run_stages_async`. Its first use may be collective."""
+        return Hosts(range(self.size), self.rank)
+
+    def run_stages_async(self, values: torch.Tensor, name: str, stages: Stages) -> Handle:
+        """Starts an average that consists of stages, after the work on the current stream, and returns immediately.
+
+        Args:
+            values: the vector that the stages work on, and that the handle returns. Do not use it until then.
+            stages: they run on any thread and stream, and need `hosts` to have been used.
+        """
+        raise ValueError(
+            f"{type(self).__name__} cannot send compressed gradients: implement run_stages_async, or do not use "
+            "compression"
+        )
+
+    def _counting(self, stages: Stages) -> Stages:
+        """Passes on the stages of an average, and counts the bytes that this rank sends to other hosts."""
+        for stage in stages:
+            if not self.hosts.is_within_host(stage):
+                self.count_bytes(sum(tensor.nbytes for tensor in stage.sends.values()))
+            yield stage
+            del stage  # The arithmetic may free its tensors.
 
     def take_bytes_on_wire(self) -> int:
         """Returns the bytes that have been counted since the last call. See `Stats.bytes_on_wire`."""

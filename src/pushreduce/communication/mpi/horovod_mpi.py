@@ -12,7 +12,7 @@ import os
 import pickle
 import time
 from collections.abc import Callable, Iterable
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, cast
 
 import horovod.torch as hvd
@@ -27,6 +27,7 @@ from pushreduce.communication.interface.compressed_average import CompressedAver
 from pushreduce.communication.interface.errors import RankEndedError, TimeLimitError
 from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
+from pushreduce.communication.interface.stages import Hosts, Stage, Stages
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.mpi.channels import MPIByteChannel, MPISideChannel
 from pushreduce.communication.mpi.collectives import horovod_thread, host_leaders
@@ -41,9 +42,11 @@ from pushreduce.communication.mpi.startup.mpi_settings import (
 )
 from pushreduce.communication.runtime import waiting
 from pushreduce.communication.runtime.devices import nccl
+from pushreduce.communication.runtime.devices.host_link import HostLink
 from pushreduce.communication.runtime.devices.host_memory import HostMemory
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import num_cores, this_launch
+from pushreduce.communication.runtime.stage_threads import run_in_threads, sleeping_event
 from pushreduce.communication.runtime.waiting import RealCommunicator, SingleRankHandle
 
 _SECONDS_FOR_NCCL = 60
@@ -70,7 +73,7 @@ class HorovodMPI(RealCommunicator):
         super().__init__(self._ranks.rank, self._ranks.size)
         self.can_split_by_host = host_leaders.process_set is not None
         builds = _allgather(self._ranks, (hvd.rank(), hvd.nccl_built()))
-        self._messages = NamedMessages(MPIByteChannel(self._ranks), self.rank, self.size)
+        self._messages = NamedMessages(MPIByteChannel(self._ranks))
         without_nccl = [rank for rank, has_nccl in builds if not has_nccl]
         mixed = "" if without_nccl else nccl.mixed_versions(_allgather(self._ranks, nccl.version()))
         self._transfers = Transfers(
@@ -103,18 +106,6 @@ class HorovodMPI(RealCommunicator):
         self._claim(name)
         self._count_average(average.buffer, name, average.wire_format)
         lanes = self._compressed.start(average)
-        # Horovod's own time limit covers only the messages that it carries.
-        limit = time_limit_seconds(os.environ)
-        posted_at = time.perf_counter()
-        stalled_before = waiting.stalled_seconds
-
-        def is_done() -> bool:
-            if self._transfers.are_done(lanes) or average.error is not None:
-                return True
-            silence = time.perf_counter() - max(posted_at, self._messages.last_arrival)
-            if 0 < limit < silence - (waiting.stalled_seconds - stalled_before):
-                raise waiting.waited_too_long(self.rank, limit, TIME_LIMIT_VARIABLE)
-            return False
 
         def take() -> torch.Tensor:
             raise_first_error(lanes)
@@ -122,7 +113,51 @@ class HorovodMPI(RealCommunicator):
                 raise average.error
             return average.out
 
+        is_done = self._with_time_limit(lambda: self._transfers.are_done(lanes) or average.error is not None)
         return HorovodHandle(self, name, is_done, take)
+
+    @cached_property
+    def hosts(self) -> Hosts:
+        in_host = cast(MPI.Intracomm, self._ranks.Split_type(MPI.COMM_TYPE_SHARED, key=self.rank))
+        hosts = Hosts(self.allgather(_allgather(in_host, self.rank)[0]), self.rank)
+        if len(hosts.local) > 1:
+            self._host_link = HostLink(hosts.local, self.rank, partial(_allgather, in_host))
+        in_host.Free()
+        return hosts
+
+    def run_stages_async(self, values: torch.Tensor, name: str, stages: Stages) -> Handle:
+        def transfer(name: str, stage: Stage) -> None:
+            if self.hosts.is_within_host(stage):
+                self._host_link.transfer(values.device, name, stage)
+            else:
+                self._compressed.transfer(name, stage)
+
+        def take() -> torch.Tensor:
+            outcome.result()
+            return values
+
+        self._claim(name)
+        self._transfers.helper()
+        computed = sleeping_event(values.device)
+        outcome = run_in_threads(name, self._counting(stages), values.device, transfer, computed)
+        is_done = self._with_time_limit(lambda: self._transfers.are_done([]) and outcome.done())
+        return HorovodHandle(self, name, is_done, take)
+
+    def _with_time_limit(self, is_done: Callable[[], bool]) -> Callable[[], bool]:
+        """Makes `is_done` raise after a long silence. Horovod's time limit covers only its own messages."""
+        limit = time_limit_seconds(os.environ)
+        posted_at = time.perf_counter()
+        stalled_before = waiting.stalled_seconds
+
+        def checked() -> bool:
+            if is_done():
+                return True
+            silence = time.perf_counter() - max(posted_at, self._messages.last_arrival)
+            if 0 < limit < silence - (waiting.stalled_seconds - stalled_before):
+                raise waiting.waited_too_long(self.rank, limit, TIME_LIMIT_VARIABLE)
+            return False
+
+        return checked
 
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:
         if buffer.numel() == 0 or self.size == 1:

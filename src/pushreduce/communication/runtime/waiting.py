@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
+from datetime import timedelta
 from typing import NoReturn
 
 import torch
@@ -15,6 +16,9 @@ from pushreduce.communication.interface.compressed_average import CompressedAver
 from pushreduce.communication.interface.errors import RankEndedError, TimeLimitError
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.observer import RealObserver
+
+FOREVER = timedelta(days=3650)
+"""The timeout of every transfer. A lost rank is detected by other means, and a slow link may take any time."""
 
 _SHORTEST_PAUSE_SECONDS = 20e-6
 _LONGEST_PAUSE_SECONDS = 1e-3  # This is Horovod's cycle time, so faster polling finds nothing new.

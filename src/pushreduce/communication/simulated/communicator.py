@@ -12,7 +12,7 @@ import pickle
 import sys
 from collections import Counter
 from collections.abc import Callable
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, NoReturn
 
 import torch
@@ -25,6 +25,7 @@ from pushreduce.communication.interface.communicator import (
     dtype_of_sum,
 )
 from pushreduce.communication.interface.compressed_average import CompressedAverage, CompressedAveraging
+from pushreduce.communication.interface.stages import Hosts, Stages
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.simulated.exchange import (
     AverageHandle,
@@ -32,6 +33,7 @@ from pushreduce.communication.simulated.exchange import (
     Exchange,
     SimulatedByteChannel,
     SimulatedSideChannel,
+    StagesHandle,
 )
 from pushreduce.communication.simulated.locked_vectors import SimulatedVectors
 from pushreduce.communication.simulated.mailbox import SimulatedMailbox
@@ -128,6 +130,7 @@ class SimulatedCommunicator(CompressedAveraging, Communicator):
         self.local_rank = rank % ranks_per_host
         self.local_size = min(ranks_per_host, self.size - (rank - self.local_rank))
         self.clock = _VirtualClock(exchange.scheduler)
+        self._ranks_per_host = ranks_per_host
         self._exchange = exchange
         self._num_uses: Counter[str] = Counter()
         self._num_collectives = 0
@@ -169,6 +172,16 @@ class SimulatedCommunicator(CompressedAveraging, Communicator):
         return CompressedHandle(
             self._exchange, self._claim(name), average, partial(self._outstanding.remove, name)
         )
+
+    @cached_property
+    def hosts(self) -> Hosts:
+        return Hosts([rank // self._ranks_per_host for rank in range(self.size)], self.rank)
+
+    def run_stages_async(self, values: torch.Tensor, name: str, stages: Stages) -> StagesHandle:
+        """Starts an average of stages, which is matched in the same way as in `average_async`."""
+        release = partial(self._outstanding.remove, name)
+        key = name, self._claim(name)
+        return StagesHandle(self._exchange, self.hosts, key, values, self._counting(stages), release)
 
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:
         kind = f"broadcast {name!r} of {tuple(buffer.shape)} {buffer.dtype}"

@@ -17,6 +17,7 @@ from pushreduce.communication.interface import chunk_batches
 from pushreduce.communication.interface.communicator import dtype_of_sum
 from pushreduce.communication.interface.compressed_average import CompressedAverage
 from pushreduce.communication.interface.side_channel import MAX_HEADER_BYTES, ByteChannel, SideChannel
+from pushreduce.communication.interface.stages import Hosts, Stage, Stages, next_stage
 from pushreduce.communication.simulated.scheduler import Deadlock, Scheduler
 from pushreduce.communication.simulated.transport import Transport
 
@@ -335,6 +336,71 @@ class CompressedHandle(AverageHandle):
         if not self._is_in_place:
             self._buffer.copy_(self._average.buffer)
         self._out = self._average.out
+
+
+class StagesHandle:
+    """The handle of an average that consists of stages. Each starts in the background once the one before is complete.
+
+    Args:
+        key: the average's name, and how many times this rank has used it before.
+    """
+
+    def __init__(
+        self,
+        exchange: Exchange,
+        hosts: Hosts,
+        key: tuple[str, int],
+        values: torch.Tensor,
+        stages: Stages,
+        release: Callable[[], object],
+    ) -> None:
+        self._exchange = exchange
+        self._hosts = hosts
+        self._key = key
+        self._values = values
+        self._stages = stages
+        self._release = cache(release)
+        self._current: tuple[Exchange, int, CollectiveOperation] | None = None
+        self._advance()
+
+    def done(self) -> bool:
+        if self._current is not None and self._exchange.scheduler.running is not None:
+            self._current[0].poll(self._current[1], _SPIN_SECONDS[0])
+        if self._current is None:
+            self._release()
+        return self._current is None
+
+    def wait(self) -> torch.Tensor:
+        while self._current is not None:
+            part, place, meeting = self._current
+            part.wait(place, meeting)
+        self._release()
+        return self._values
+
+    def _advance(self) -> None:
+        if (stage := next_stage(self._stages, self._values.device)) is None:
+            self._current = None
+            return
+        name, use = self._key
+        size, place = len(stage.members), stage.members.index(self._hosts.rank)
+        part = self._exchange.part(stage.members, stage.members)
+        # A stage takes as long as an all-reduce in which a rank sends as many bytes.
+        num_bytes = sum(tensor.nbytes for tensor in stage.sends.values()) * size // (2 * max(size - 1, 1))
+        kind = f"{stage.label} of average {name!r} (use {use}) of {tuple(self._values.shape)}"
+        queued_as = None if self._hosts.is_within_host(stage) else stage.label
+        sent = self._values, {rank: tensor.clone() for rank, tensor in stage.sends.items()}
+        meeting = part.meet(
+            place, (f"{name} {stage.label}", use), kind, sent, num_bytes, horovod_kind=queued_as
+        )
+        meeting.on_seen[place] = partial(self._receive, stage, meeting)
+        self._current = part, place, meeting
+
+    def _receive(self, stage: Stage, meeting: CollectiveOperation) -> None:
+        for sender, tensor in stage.receives.items():
+            _, messages = meeting.values[stage.members.index(sender)]
+            with torch.inference_mode():
+                tensor.copy_(messages.pop(self._hosts.rank))
+        self._advance()
 
 
 def _bits(tensor: torch.Tensor) -> torch.Tensor:

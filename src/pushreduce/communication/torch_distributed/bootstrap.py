@@ -28,9 +28,10 @@ from pushreduce import torch_private
 from pushreduce.communication.runtime import launch
 from pushreduce.communication.runtime.health import outage
 from pushreduce.communication.runtime.launch import BRIDGE, Launch, StartupError, one_line
+from pushreduce.communication.runtime.waiting import FOREVER
 from pushreduce.communication.torch_distributed.codec import decode, encode
 from pushreduce.communication.torch_distributed.communicator import TIME_LIMIT_VARIABLE, time_limit_seconds
-from pushreduce.communication.torch_distributed.groups import FOREVER, Groups
+from pushreduce.communication.torch_distributed.groups import Groups
 from pushreduce.communication.torch_distributed.ranks import Topics
 from pushreduce.communication.torch_distributed.reachability import connect_or_explain
 

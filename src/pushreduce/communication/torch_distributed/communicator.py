@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import math
 import os
+import threading
 from collections import deque
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from functools import partial
 from typing import Any, NoReturn
 
 import torch
@@ -15,13 +18,26 @@ from pushreduce.communication.interface.compressed_average import CompressedAver
 from pushreduce.communication.interface.errors import NoLockedVectorsError
 from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.side_channel import ByteChannel, SideChannel
+from pushreduce.communication.interface.stages import Hosts, Notifying, Stage, Stages, WhenDone
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.runtime import waiting
+from pushreduce.communication.runtime.devices.host_link import HostLink
 from pushreduce.communication.runtime.devices.host_memory import HostMemory
-from pushreduce.communication.runtime.health import outage
+from pushreduce.communication.runtime.devices.nccl_stages import NcclStages
+from pushreduce.communication.runtime.health import outage, shutdown
+from pushreduce.communication.runtime.launch import has_agent
+from pushreduce.communication.runtime.stage_threads import (
+    after_stream,
+    notify,
+    run_in_threads,
+    sleeping_event,
+    transfer_by_gloo,
+)
 from pushreduce.communication.runtime.status_channel import StatusChannel
-from pushreduce.communication.runtime.waiting import RealCommunicator, SingleRankHandle
+from pushreduce.communication.runtime.waiting import FOREVER, RealCommunicator, SingleRankHandle
 from pushreduce.communication.torch_distributed import codec, links
+from pushreduce.communication.torch_distributed.groups import gloo_groups
+from pushreduce.communication.torch_distributed.host_sums import HostSums
 from pushreduce.communication.torch_distributed.links import Links
 from pushreduce.communication.torch_distributed.mailbox import PointToPointMailbox
 from pushreduce.communication.torch_distributed.operations import Operation
@@ -58,9 +74,74 @@ class TorchDistributed(RealCommunicator):
         super().__init__(ranks.rank, ranks.size)
         self.local_rank, self.local_size = local
         self.torch_groups = ranks.torch_groups
+        self.hosts = Hosts(machines, ranks.rank)
         if ranks.size > 1:
-            self._scheduler = Scheduler(ranks, machines)
-            self.sums_within_hosts = self._scheduler.sums_within_hosts
+            self._host_link: HostLink | None = None
+            host_sums = self._connect_hosts()
+            self.sums_within_hosts = None not in host_sums
+            self._scheduler = Scheduler(ranks, machines, host_sums)
+            self._between_hosts = ranks.new_gloo_group()
+
+    def _connect_hosts(self) -> list[HostSums | None]:
+        """Opens the link within this host, and returns the sums for the scheduler's two queues. It is collective."""
+        machines = self._machines
+        hosts = list(dict.fromkeys(machines))
+        # Another launcher's single host has gloo and NCCL to itself, as it would have under DDP.
+        if not (1 if has_agent() else 2) <= len(hosts) < self.size:
+            return [None, None]
+        local = [rank for rank, machine in enumerate(machines) if machine == machines[self.rank]]
+        in_host, leaders = self._ranks.split_by(machines)
+        if len(local) > 1:
+            self._host_link = HostLink(local, self.rank, in_host.allgather)
+            gloo_groups.add(self._host_link.gloo)
+            shutdown.before_shut_down(self._host_link.close)
+        return [
+            HostSums(
+                local,
+                self.rank,
+                partial(self._transfer_within_host, queue),
+                leaders.new_gloo_group() if leaders is not None and len(hosts) > 1 else None,
+                hosts.index(machines[self.rank]),
+                len(hosts),
+            )
+            for queue in ("fast queue", "slow queue")
+        ]
+
+    def run_stages_async(self, values: torch.Tensor, name: str, stages: Stages) -> Handle:
+        device = values.device
+        outcome: Future[None] = Future()
+
+        def start(nccl: NcclStages | None) -> None:
+            if nccl is None:
+                transfer = partial(self._transfer, device)
+                running = run_in_threads(name, self._counting(stages), device, transfer, computed)
+            else:
+                assert computed is not None
+                with links.ending_job_on_failure("another rank"):
+                    stream = nccl.queue(self._counting(stages), computed)
+                running = after_stream(stream)
+            running.add_done_callback(partial(_pass_on, outcome))
+
+        computed = sleeping_event(device)
+        if values.is_cuda and self.torch_groups is not None and not self.mixes_devices:
+            return self._post(Operation(name, "stages", values, values, start_stages=start), outcome)
+        # These messages need no place in the order. The scheduler only notices ranks that differ or stay away.
+        like = torch.empty((), dtype=values.dtype, device="cpu").expand(values.shape)
+        handle = self._post(Operation(name, "stages", like, values), outcome)
+        start(None)
+        return handle
+
+    def _transfer(self, device: torch.device, name: str, stage: Stage) -> None:
+        if self.hosts.is_within_host(stage):
+            self._transfer_within_host(name, device, stage)
+            return
+        with links.ending_job_on_failure("another rank"):
+            transfer_by_gloo(self._between_hosts, range(self.size), FOREVER, name, stage)
+
+    def _transfer_within_host(self, name: str, device: torch.device, stage: Stage) -> None:
+        assert self._host_link is not None
+        with links.ending_job_on_failure("a rank of this host"):
+            self._host_link.transfer(device, name, stage)
 
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
         if self.size == 1:
@@ -151,25 +232,52 @@ class TorchDistributed(RealCommunicator):
             host_of_rank=[hosts.index(machine) for machine in self._machines],
         )
 
-    def _post(self, operation: Operation) -> _Handle:
+    def _post(self, operation: Operation, stages: Future[None] | None = None) -> _Handle:
         self._claim(operation.name)
         self._scheduler.post(operation)
-        return _Handle(self, operation)
+        return _Handle(self, operation, stages or operation.ended)
+
+
+def _pass_on(outcome: Future[None], running: Future[None]) -> None:
+    if (error := running.exception()) is None:
+        outcome.set_result(None)
+    else:
+        outcome.set_exception(error)
+    links.notify()
 
 
 class _Handle:
-    """An operation in flight."""
+    """An operation in flight.
 
-    def __init__(self, communicator: TorchDistributed, operation: Operation) -> None:
+    Args:
+        outcome: is done once the result is there. That of stages may be so before or after their operation has ended.
+    """
+
+    def __init__(self, communicator: TorchDistributed, operation: Operation, outcome: Future[None]) -> None:
         self._communicator = communicator
         self._result = operation.target
         self._operation: Operation | None = operation
+        self._outcome = outcome
         self._stalled_before = waiting.stalled_seconds
+
+    def when_done(self, callback: WhenDone) -> None:
+        operation, outcome = self._operation, self._outcome
+        assert operation is not None
+
+        def after_operation(_: object) -> None:
+            if operation.failure is None:
+                notify(outcome, callback)
+            else:
+                callback(operation.failure)
+
+        operation.ended.add_done_callback(after_operation)
 
     def done(self) -> bool:
         operation = self._operation
-        if operation is None or operation.is_done or operation.failure is not None:
+        if operation is None or operation.failure is not None:
             return True
+        if operation.ended.done():
+            return self._outcome.done()
         waited = self._communicator._scheduler.seconds_unanswered(operation)
         waited -= waiting.stalled_seconds - self._stalled_before
         # A limit is a whole number of seconds, and a script's process group may lengthen it at any time.
@@ -182,6 +290,7 @@ class _Handle:
             links.wait_until(self.done)
             if operation.failure is not None:
                 raise operation.failure
+            self._outcome.result()
             self._operation = None
             self._communicator._outstanding.discard(operation.name)
         return self._result
@@ -193,18 +302,32 @@ class _CopyingBack:
     def __init__(self, handle: Handle, *pairs: tuple[torch.Tensor, torch.Tensor]) -> None:
         self._handle = handle
         self._pairs = list(pairs)
+        self._lock = threading.Lock()
         self._result, _ = pairs[0]
 
     def done(self) -> bool:
         return self._handle.done()
 
-    @torch.inference_mode()  # Only this mode may write to tensors that were created in it.
     def wait(self) -> torch.Tensor:
         self._handle.wait()
-        while self._pairs:
-            tensor, copy = self._pairs.pop()
-            tensor.copy_(copy)
+        self._copy_back()
         return self._result
+
+    def when_done(self, callback: WhenDone) -> None:
+        def complete(error: BaseException | None) -> None:
+            if error is None:
+                self._copy_back()
+            callback(error)
+
+        assert isinstance(self._handle, Notifying)
+        self._handle.when_done(complete)
+
+    @torch.inference_mode()  # Only this mode may write to tensors that were created in it.
+    def _copy_back(self) -> None:
+        with self._lock:
+            while self._pairs:
+                tensor, copy = self._pairs.pop()
+                tensor.copy_(copy)
 
 
 class TorchSideChannel(StatusChannel):

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from pushreduce.communication.interface.communicator import dtype_of_sum
-from pushreduce.communication.torch_distributed.groups import FOREVER
+from pushreduce.communication.runtime.waiting import FOREVER
 
 MAX_RANKS = 16
 """The largest number of ranks that average by direct messages.

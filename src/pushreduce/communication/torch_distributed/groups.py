@@ -18,9 +18,7 @@ import torch.distributed as dist
 from pushreduce import torch_private
 from pushreduce.communication.runtime.devices import nccl_probe
 from pushreduce.communication.runtime.health import keepalive
-
-FOREVER = timedelta(days=3650)
-"""The timeout of every transfer. A lost rank is detected by other means, and a slow link may take any time."""
+from pushreduce.communication.runtime.waiting import FOREVER
 
 _SECONDS_TO_CONNECT = 60
 _UNUSED_TAG = 2**31 - 1

@@ -15,7 +15,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from contextvars import ContextVar
 from typing import Any
 
 import torch
@@ -24,8 +23,9 @@ from pushreduce.communication.runtime import waiting
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import has_agent, one_line
+from pushreduce.communication.runtime.waiting import FOREVER
 from pushreduce.communication.torch_distributed import exit_gate
-from pushreduce.communication.torch_distributed.groups import FOREVER, gloo_groups
+from pushreduce.communication.torch_distributed.groups import gloo_groups
 
 LINKS_GROUP = "links"
 """The end of the name of each group that carries objects, as opposed to tensors."""
@@ -42,8 +42,6 @@ while_waiting: Callable[[], object] | None = None
 """A hook that is called between the polls of every wait. It may end the rank."""
 waited_seconds = 0.0
 """The time that this process has spent in `wait_until`."""
-raises_failures = ContextVar("raises_failures", default=False)
-"""Whether this thread works for a script's own process group, and so has no job to end if a connection breaks."""
 
 
 def notify() -> None:
@@ -73,8 +71,6 @@ def ending_job_on_failure(peer: str) -> Iterator[None]:
         with exit_gate.passing() if gloo_groups else nullcontext():
             yield
     except RuntimeError as error:
-        if raises_failures.get():
-            raise
         if has_agent():
             client().stop_after_broken_connection(one_line(error))
         time.sleep(

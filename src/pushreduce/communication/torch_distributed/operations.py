@@ -22,6 +22,7 @@ from pushreduce.communication.interface.averages import BYTES_IN_FLIGHT, CHUNK_B
 from pushreduce.communication.interface.communicator import dtype_of_sum
 from pushreduce.communication.interface.compressed_average import Chunk, CompressedAverage
 from pushreduce.communication.interface.staging import synchronise_stream
+from pushreduce.communication.runtime.devices.nccl_stages import NcclStages
 from pushreduce.communication.torch_distributed import direct_average
 from pushreduce.communication.torch_distributed.host_sums import HostSums
 from pushreduce.communication.torch_distributed.links import ending_job_on_failure
@@ -43,15 +44,18 @@ class Operation:
     """One rank's part of an average or a broadcast."""
 
     name: str
-    kind: Literal["average", "compressed average", "broadcast"]
+    kind: Literal["average", "compressed average", "broadcast", "stages"]
     source: torch.Tensor
     target: torch.Tensor
     """The tensor for the result."""
     compressed: CompressedAverage | None = None
+    start_stages: Callable[[NcclStages | None], None] | None = None
+    """Starts an average of stages that has waited for its place in the order, on NCCL if that can be used."""
     posted_at: float = field(default_factory=time.perf_counter)
     is_scheduled: bool = False
     """Whether the operation has its place in the order, for which all ranks must have posted it."""
-    is_done: bool = False
+    ended: Future[None] = field(default_factory=Future)
+    """Is done once the operation has run, or has been refused."""
     failure: Exception | None = None
     computed: torch.cuda.Event | None = None
     """On a GPU, marks the end of the work that was queued before the operation."""
@@ -94,6 +98,7 @@ class Runner:
         self._size = gloo.size()
         self._has_collectives = not getattr(gloo, "is_point_to_point", False)
         self._nccl: Any = None
+        self._nccl_stages: NcclStages | None = None
         self._has_tried_nccl = False
         self._stream: torch.cuda.Stream | None = None
         self._fusion_buffers: dict[tuple[torch.device, torch.dtype], torch.Tensor] = {}
@@ -101,6 +106,11 @@ class Runner:
     def run(self, operations: Sequence[Operation]) -> None:
         """Runs one operation, or several averages of one format and device as one, and waits for the end."""
         first = operations[0]
+        if first.kind == "stages":
+            for operation in operations:
+                if operation.start_stages is not None:
+                    operation.start_stages(self._nccl_stages if self._has_nccl_for(operation) else None)
+            return
         # This mode also allows writing to tensors that the caller has made in inference mode.
         with torch.inference_mode(), self._group_for(operations) as group:
             if first.kind == "broadcast":
@@ -146,6 +156,17 @@ class Runner:
         if self._nccl is not None:
             self._nccl.abort()
 
+    def _has_nccl_for(self, operation: Operation) -> bool:
+        """Returns whether an operation on a GPU goes through NCCL, which the first such one starts."""
+        torch.cuda.set_device(operation.device)  # A new thread starts with GPU 0 as its current device.
+        if not operation.may_use_nccl or operation.compressed is not None:
+            return False
+        if not self._has_tried_nccl:
+            self._nccl = self._make_nccl(operation.device)
+            self._nccl_stages = self._nccl and NcclStages(self._nccl, operation.device)
+            self._has_tried_nccl = True
+        return self._nccl is not None
+
     @contextmanager
     def _group_for(self, operations: Sequence[Operation]) -> Iterator[Any]:
         """Yields the group for the operations' device. On a GPU, it also orders them after the caller's work."""
@@ -153,15 +174,9 @@ class Runner:
         if device.type != "cuda":
             yield self._gloo
             return
-        torch.cuda.set_device(device)  # A new thread starts with GPU 0 as its current device.
+        group = self._nccl if self._has_nccl_for(operations[0]) else self._gloo
         if self._stream is None:
             self._stream = torch.cuda.Stream(device, priority=-1)
-        group = self._gloo
-        if operations[0].may_use_nccl and operations[0].compressed is None:
-            if not self._has_tried_nccl:
-                self._nccl = self._make_nccl(device)
-                self._has_tried_nccl = True
-            group = self._nccl or group
         with torch.cuda.stream(self._stream):
             for operation in operations:
                 assert operation.computed is not None

@@ -24,7 +24,7 @@ from pushreduce.communication.runtime.devices import nccl
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.torch_distributed import links
 from pushreduce.communication.torch_distributed.encryption_cost import EncryptionCost
-from pushreduce.communication.torch_distributed.host_sums import open_host_sums
+from pushreduce.communication.torch_distributed.host_sums import HostSums
 from pushreduce.communication.torch_distributed.operations import Operation, Runner
 from pushreduce.communication.torch_distributed.ranks import Ranks
 
@@ -39,10 +39,11 @@ class Scheduler:
     """One rank's queues of operations. The constructor is collective, and `shutdown.shut_down` ends it.
 
     Args:
-        machines: see `open_host_sums`.
+        machines: a value for each rank that is equal for the ranks of one host.
+        host_sums: the sums within this rank's host for each of the two queues, if there are any.
     """
 
-    def __init__(self, ranks: Ranks, machines: Sequence[str] = ()) -> None:
+    def __init__(self, ranks: Ranks, machines: Sequence[str], host_sums: Sequence[HostSums | None]) -> None:
         self._ranks = ranks.Dup()
         self._posted: dict[str, Operation] = {}
         self._batches: dict[bool, queue.SimpleQueue[list[Operation] | None]] = {
@@ -54,8 +55,6 @@ class Scheduler:
         self._ranks.listen(self._handle_message)
         is_encrypted = len(set(machines)) > 1 and ranks.torch_groups is None
         self.encryption = EncryptionCost() if is_encrypted and ranks.rank == 0 else None
-        host_sums = open_host_sums(ranks, machines, len(self._batches))
-        self.sums_within_hosts = None not in host_sums
         self._runners = {
             is_slow: Runner(ranks.new_gloo_group(), ranks.nccl_group_maker(), host)
             for is_slow, host in zip(self._batches, host_sums, strict=True)
@@ -114,7 +113,9 @@ class Scheduler:
                     operation.may_use_nccl = self._may_use_nccl
                 self._batches[is_slow].put(batch)
             case ["refuse", name, reason]:
-                self._posted.pop(name).failure = CoordinationError(reason)
+                refused = self._posted.pop(name)
+                refused.failure = CoordinationError(reason)
+                _mark_done([refused])
             case ["close"]:
                 for batches in self._batches.values():
                     batches.put(None)
@@ -151,7 +152,7 @@ class Scheduler:
 
 def _mark_done(batch: list[Operation]) -> None:
     for operation in batch:
-        operation.is_done = True
+        operation.ended.set_result(None)
 
 
 class _Order:

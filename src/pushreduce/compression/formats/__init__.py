@@ -7,7 +7,7 @@ import re
 import torch
 
 from pushreduce.communication.interface.wire_format import HalfPrecision, WireFormat
-from pushreduce.compression.formats.quantised import ROTATION_SIZE, Quantised
+from pushreduce.compression.formats.quantised import Quantised
 from pushreduce.compression.formats.top_k import TopK
 
 
@@ -23,7 +23,7 @@ def format_named(name: str, *, counts_senders: bool = False) -> WireFormat:
     if name in ("bfloat16", "float16"):
         return HalfPrecision(getattr(torch, name))
     if match := re.fullmatch(r"([12348])bit(:hadamard)?", name):
-        return Quantised(int(match[1]), rotation_size=ROTATION_SIZE if match[2] else 1)
+        return Quantised(int(match[1]), is_rotated=bool(match[2]))
     if name.startswith("topk:"):
         return TopK(float(name.removeprefix("topk:")), counts_senders=counts_senders)
     raise ValueError(

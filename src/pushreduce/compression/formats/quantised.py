@@ -47,16 +47,14 @@ class Quantised(BlockFormat):
     from -7 to 7, or the even ones in a block with a zero.
 
     Args:
-        rotation_size: the number of neighbours that are first rotated together, which spreads their outliers over all
-            of them. It is a power of two up to `ROTATION_SIZE`, and 1 leaves the values as they are.
+        is_rotated: whether each block is first rotated, which spreads its outliers over all its values.
     """
 
     block_elements = ROTATION_SIZE
 
-    def __init__(self, bits: int, *, rotation_size: int = 1) -> None:
+    def __init__(self, bits: int, *, is_rotated: bool = False) -> None:
         self._bits = bits
-        self._rotation_size = rotation_size
-        self._is_rotated = rotation_size > 1
+        self._is_rotated = is_rotated
         self.name = f"{bits}bit" + (":hadamard" if self._is_rotated else "")
         self.code_bytes = self.block_elements * bits // 8
         self._largest_code = 2**bits - (2 if bits >= 4 else 1)
@@ -88,7 +86,7 @@ class Quantised(BlockFormat):
         memory = scratch("unrounded", values.view(-1)).view_as(values)
         has_zero = self._find_zeros(values, memory, num_values)
         if self._is_rotated:
-            rotated = rotate(values, self._rotation_size)
+            rotated = rotate(values)
             values = rotated if has_zero is None else torch.where(has_zero, values, rotated, out=rotated)
         tiny = torch.finfo(values.dtype).tiny
         is_falling = None
@@ -114,7 +112,7 @@ class Quantised(BlockFormat):
         self._pack(in_bytes.view(-1), codes.view(-1))
         norms = torch.linalg.vector_norm(levels, dim=1, keepdim=True, dtype=values.dtype)
         # A rotation and its inverse together multiply by their size.
-        gain = _SHRINKAGE * self._rotation_size
+        gain = _SHRINKAGE * (ROTATION_SIZE if self._is_rotated else 1)
         gains = gain if has_zero is None else torch.where(has_zero, -_SHRINKAGE, gain)
         zero = _scalar(0.0, values.dtype, values.device)
         products = torch.addcmul(zero, levels, values, value=_SHRINKAGE, out=memory)
@@ -182,7 +180,7 @@ class Quantised(BlockFormat):
         alpha: float | None,
     ) -> None:
         if self._is_rotated:  # The sums of whole numbers are exact, so their order does not matter.
-            rotated = rotate_back(levels, self._rotation_size)
+            rotated = rotate_back(levels)
             levels = rotated if has_zero is None else torch.where(has_zero, levels, rotated, out=rotated)
         if has_zero is not None:
             scales = scales.abs()
@@ -280,27 +278,23 @@ def _unless_none_is_set(flags: torch.Tensor) -> torch.Tensor | None:
     return None if flags.device.type == "cpu" and not flags.any() else flags
 
 
-def rotate(blocks: torch.Tensor, size: int = ROTATION_SIZE) -> torch.Tensor:
-    """Returns H D x for every `size` values x of `blocks` [blocks, ROTATION_SIZE], where D holds the random signs.
+def rotate(blocks: torch.Tensor) -> torch.Tensor:
+    """Returns H D x for every row x of `blocks` [blocks, ROTATION_SIZE], where D holds the random signs.
 
     This random Hadamard rotation makes each value a sum of all. The signs are fixed, so nothing has to be agreed or
-    saved. Neither direction is normalised: together they multiply by `size`. Both return memory that the next call in
-    the same thread may overwrite.
+    saved. Neither direction is normalised: together they multiply by `ROTATION_SIZE`. Both return memory that the next
+    call in the same thread may overwrite.
     """
     result = scratch("rotated", blocks.view(-1)).view_as(blocks)
-    if size < ROTATION_SIZE:
-        matrix = _rotation(size, blocks.dtype, blocks.device)
-        return torch.mm(blocks.view(-1, size), matrix.T, out=result.view(-1, size)).view_as(blocks)
     return _transform(blocks, result, has_signs=True)
 
 
-def rotate_back(blocks: torch.Tensor, size: int) -> torch.Tensor:
-    """Returns D H y for every `size` values y of `blocks`."""
+def rotate_back(blocks: torch.Tensor) -> torch.Tensor:
+    """Returns D H y for every row y of `blocks`."""
     result = scratch("rotated", blocks.view(-1)).view_as(blocks)
     # A GPU multiplies float16 so fast that only the passes count.
-    if size < ROTATION_SIZE or blocks.dtype == torch.float16:
-        matrix = _rotation(size, blocks.dtype, blocks.device)
-        return torch.mm(blocks.view(-1, size), matrix, out=result.view(-1, size)).view_as(blocks)
+    if blocks.dtype == torch.float16:
+        return torch.mm(blocks, _rotation(blocks.dtype, blocks.device), out=result)
     _, signs, _ = _constants(blocks.dtype, blocks.device)
     return _transform(blocks, result, has_signs=False).mul_(signs)
 
@@ -339,9 +333,9 @@ def _constants(dtype: torch.dtype, device: torch.device) -> tuple[torch.Tensor, 
 
 
 @cache
-def _rotation(size: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-    """Returns H D [size, size]."""
-    return torch.tensor(_hadamard(size) * _signs()[:size], dtype=dtype, device=device)
+def _rotation(dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+    """Returns H D [ROTATION_SIZE, ROTATION_SIZE]."""
+    return torch.tensor(_hadamard(ROTATION_SIZE) * _signs(), dtype=dtype, device=device)
 
 
 @cache

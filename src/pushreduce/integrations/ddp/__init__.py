@@ -7,6 +7,7 @@ sending, and that optimizer's `step` runs the algorithm. Whatever neither can ta
 | Module | Subject |
 | --- | --- |
 | `compression_hook` | The public hook and its state, which also work without `run` |
+| `trainer_hook` | Gives that hook to a trainer of Transformers or Lightning |
 | `bucket_averager` | Averages the buckets of a hook |
 | `request` | The variables with which `run` starts a rank |
 | `hooks` | The replaced functions, which are installed when the script imports torch |

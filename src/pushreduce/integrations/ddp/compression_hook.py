@@ -14,7 +14,8 @@ from pushreduce.engine.collectives.group_calls import GroupCalls
 from pushreduce.engine.uncompiled import uncompiled
 from pushreduce.integrations.ddp.bucket_averager import BucketAverager, HookLink
 
-_EXACT_BITS, _ROUNDED_BITS = WIDTHS[:2]
+_EXACT_BITS = WIDTHS[0]
+_KEYS = ("position", "shapes", "residuals")
 
 
 class CompressionState:
@@ -53,11 +54,33 @@ class CompressionState:
         """The bits that were given to the constructor."""
         return self._bits
 
+    @property
+    def current_bits(self) -> int | None:
+        """The bits in which the next gradients will travel, or None until the hook has run."""
+        if self._averager is None:
+            return None
+        return self._averager.buckets.compression.width or _EXACT_BITS
+
+    @property
+    def bytes_sent(self) -> int:
+        """The size of all encoded gradients so far. Among n hosts, each sends 2 (n - 1) / n times as many bytes."""
+        return 0 if self._averager is None else self._averager.buckets.bytes_sent
+
+    @property
+    def seconds_waited(self) -> float:
+        """How long this rank has waited for the means after its backward passes. Reading it never waits for a GPU."""
+        return 0.0 if self._averager is None else self._averager.waits.seconds()
+
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's residuals as plain data. As in an optimizer's state, the tensors are not copies."""
-        if self._averager is None:
-            return self._loaded
-        return {"position": self._position, **self._averager.state_dict()}
+        own = (
+            self._loaded
+            if self._averager is None
+            else {"position": self._position, **self._averager.state_dict()}
+        )
+        # torch.distributed.checkpoint stores a key for one rank only, and loads only the keys that a state already has.
+        # It treats a tuple as one value, so this entry brings all of a rank's residuals back into a new state.
+        return {**own, _own_key(): tuple(own[key] for key in _KEYS)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Takes the residuals from a result of `state_dict` if they are this rank's, and otherwise clears its own.
@@ -67,16 +90,18 @@ class CompressionState:
         Raises:
             ValueError: If `state` is no such result. If it is that of another model, `backward()` may raise the error.
         """
-        if not isinstance(state, dict) or state.keys() != _state_without_residuals().keys():
+        if not isinstance(state, dict) or not state.keys() >= set(_KEYS):
             found = (
                 f"has the keys {sorted(state)}" if isinstance(state, dict) else f"is a {type(state).__name__}"
             )
             raise UsageError(f"the state {found}: pass a result of CompressionState.state_dict()")
+        position, shapes, residuals = state.get(_own_key()) or (state[key] for key in _KEYS)
         if self._averager is None:
-            self._loaded = {**state, "residuals": {i: each.clone() for i, each in state["residuals"].items()}}
+            copies = {place: residual.clone() for place, residual in residuals.items()}
+            self._loaded = {"position": position, "shapes": shapes, "residuals": copies}
         else:
-            own = state if state["position"] == self._position else _state_without_residuals()
-            self._averager.load_state_dict({"shapes": own["shapes"], "residuals": own["residuals"]})
+            own = residuals if position == self._position else {}
+            self._averager.load_state_dict({"shapes": shapes, "residuals": own})
 
     def __getstate__(self) -> dict[str, Any]:
         has_group = self._has_lost_group or self.process_group not in (None, dist.group.WORLD)
@@ -85,7 +110,7 @@ class CompressionState:
     def __setstate__(self, pickled: dict[str, Any]) -> None:
         CompressionState.__init__(self, pickled["bits"])
         self._has_lost_group = pickled["has_group"]
-        self._loaded = pickled["state"]
+        self._loaded = {key: pickled["state"][key] for key in _KEYS}
 
     @uncompiled
     def _average(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
@@ -106,8 +131,7 @@ class CompressionState:
         _refuse_other_bits(self._bits, group, device)
         bits = self._bits if group.size() > 1 else _EXACT_BITS
         compression = compression_named(bits) if bits == "auto" else compression_of_width(bits)
-        # Like DDP's own 16-bit hooks, this one then needs no memory beyond the buckets.
-        return BucketAverager(_link_for(group, device), compression, has_residuals=bits != _ROUNDED_BITS)
+        return BucketAverager(_link_for(group, device), compression)
 
 
 def _refuse_other_bits(bits: int | Literal["auto"], group: dist.ProcessGroup, device: torch.device) -> None:
@@ -142,6 +166,10 @@ def compression_hook(state: CompressionState, bucket: dist.GradBucket) -> torch.
     return state._average(bucket)
 
 
+def _own_key() -> str:
+    return f"rank {dist.get_rank() if dist.is_initialized() else 0}"
+
+
 def _state_without_residuals() -> dict[str, Any]:
     return {"position": [], "shapes": [], "residuals": {}}
 
@@ -163,4 +191,5 @@ def _link_for(group: dist.ProcessGroup, device: torch.device) -> HookLink:
             "on pushreduce's process group, compression_hook averages only over all ranks: remove the hook, or give "
             "the script torch's own group with --trusted-network"
         )
-    return HookLink(group, GroupAveraging(group, beside=GlooAveraging(group, device)))
+    beside = GlooAveraging(group, device)
+    return HookLink(group, GroupAveraging(group, beside), beside)

@@ -29,8 +29,8 @@ _numbers = itertools.count()
 class JobLink(HookLink):
     """The link of a wrapper whose group has all ranks of the job. All ranks must create their links in the same order.
 
-    Beside gloo or NCCL, only compressed messages take the job's connections. Otherwise all do, so they are encrypted if
-    the job is.
+    If the group is NCCL's, it carries the gradients. Beside gloo, compressed ones take the job's connections. Otherwise
+    all do, so they are encrypted if the job is.
     """
 
     def __init__(self, group: dist.ProcessGroup) -> None:
@@ -39,7 +39,7 @@ class JobLink(HookLink):
         averaging: Averaging = self._ranks
         if not isinstance(group, GroupCalls):
             averaging = GroupAveraging(group, beside=self._ranks)
-        super().__init__(group, averaging, f"hook.{next(_numbers)}")
+        super().__init__(group, averaging, self._ranks, f"hook.{next(_numbers)}")
 
     def timing(
         self, cause: Literal["link", "arithmetic"], device: torch.device

@@ -43,7 +43,10 @@ def job(monkeypatch):
     monkeypatch.setattr(scheduler.shutdown, "before_shut_down", closers.append)
     ranks = TwoRanks()
     yield SimpleNamespace(
-        ranks=ranks, scheduler=scheduler.Scheduler(ranks), has_started=has_started, may_finish=may_finish
+        ranks=ranks,
+        scheduler=scheduler.Scheduler(ranks, [], [None, None]),
+        has_started=has_started,
+        may_finish=may_finish,
     )
     may_finish.set()
     closers.pop()()
@@ -65,7 +68,7 @@ def test_waiting_behind_other_transfers_does_not_count_towards_the_time_limit(jo
     assert not operations[-1].is_scheduled
     assert job.scheduler.seconds_unanswered(operations[-1]) == 0
     job.may_finish.set()
-    assert links.wait_until(lambda: operations[-1].is_done, 60)
+    assert links.wait_until(operations[-1].ended.done, 60)
     assert job.scheduler.seconds_unanswered(alone) > 0
 
 

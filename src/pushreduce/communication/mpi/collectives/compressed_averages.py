@@ -11,15 +11,19 @@ import hashlib
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping
+from concurrent.futures import Future
 from itertools import chain
 
 import torch
 
 from pushreduce.communication.interface import chunk_batches
 from pushreduce.communication.interface.compressed_average import Chunk, CompressedAverage
+from pushreduce.communication.interface.errors import CorruptMessageError
+from pushreduce.communication.interface.stages import Stage
 from pushreduce.communication.mpi.channels import MPIByteChannel
 from pushreduce.communication.mpi.collectives.transfers import Steps, Transfer, Transfers
+from pushreduce.communication.runtime.stage_threads import in_host_memory
 
 _KEY_BYTES = 16
 
@@ -64,6 +68,24 @@ class CompressedAverages:
             self._transfers.start(steps(lane), device) for lane in range(chunk_batches.NUM_LANES)
         ]
 
+    def transfer(self, name: str, stage: Stage) -> None:
+        """Sends and receives a stage of an average. It blocks, so only a background thread may call it."""
+        key = f"{name} {stage.label}"
+        misfits: Future[list[int]] = Future()
+
+        def steps(staged: Stage) -> Steps:
+            self._messages.send(key, staged.sends)
+            yield self._messages.arrival(key, staged.receives)
+            misfits.set_result(self._messages.receive(key, staged.receives))
+
+        with in_host_memory(stage) as staged:
+            self._transfers.start(steps(staged), torch.device("cpu"))
+            for sender in misfits.result():
+                raise CorruptMessageError(
+                    f"the message '{name}' from rank {sender} has the wrong length: use the same model and compression "
+                    "on all ranks"
+                )
+
     def _gather_devices(self, average: CompressedAverage, on_gpu: torch.Tensor) -> Steps:
         own = on_gpu.new_full((1,), average.device.type == "cuda")
         yield from self._send(average, "devices", own, on_gpu)
@@ -104,11 +126,15 @@ class CompressedAverages:
     ) -> Steps:
         """Starts an all-to-all if `source` has a row for each rank, and otherwise an all-gather."""
         name = f"{average.name}.{stage}"
-        have_arrived = self._messages.send(name, source.expand_as(result).unbind())
+        # Each rank starts with a different receiver, so that they do not all send to the same one at once.
+        peers = [(average.rank + distance) % average.size for distance in range(1, average.size)]
+        rows = source.expand_as(result)
+        self._messages.send(name, {peer: rows[peer] for peer in peers})
+        have_arrived = self._messages.arrival(name, peers)
 
         def steps() -> Steps:
             yield have_arrived
-            for sender in self._messages.receive(name, result):
+            for sender in self._messages.receive(name, {peer: result[peer] for peer in peers}):
                 average.report(sender, "has the wrong length")
 
         return steps()
@@ -123,10 +149,8 @@ class NamedMessages:
     flight, so a pipeline of chunks fills the link at any distance.
     """
 
-    def __init__(self, channel: MPIByteChannel, rank: int, size: int) -> None:
+    def __init__(self, channel: MPIByteChannel) -> None:
         self._channel = channel
-        # Each rank starts with a different receiver, so that they do not all send to the same one at once.
-        self._peers = [(rank + distance) % size for distance in range(1, size)]
         self._arrived: dict[tuple[int, bytes], deque[bytearray]] = {}
         self.last_arrival = -math.inf
         """The `time.perf_counter()` at which the latest message arrived."""
@@ -139,18 +163,22 @@ class NamedMessages:
             self.last_arrival = time.perf_counter()
         return bool(messages)
 
-    def send(self, name: str, rows: Sequence[torch.Tensor]) -> Callable[[], bool]:
-        """Sends a copy of `rows[j]` to each other rank j. The result tells whether theirs have all arrived."""
+    def send(self, name: str, rows: Mapping[int, torch.Tensor]) -> None:
+        """Sends a copy of `rows[j]` to each rank j."""
         key = _key(name)
-        for peer in self._peers:
-            self._channel.send(peer, b"".join([key, rows[peer].numpy().data]))
-        return lambda: all((peer, key) in self._arrived for peer in self._peers)
+        for peer, row in rows.items():
+            self._channel.send(peer, b"".join([key, row.numpy().data]))
 
-    def receive(self, name: str, rows: torch.Tensor) -> list[int]:
-        """Copies the message of each other rank j to `rows[j]`, and returns the ranks whose message does not fit."""
+    def arrival(self, name: str, senders: Collection[int]) -> Callable[[], bool]:
+        """Returns a function that tells whether the messages of some ranks have all arrived."""
+        key = _key(name)
+        return lambda: all((peer, key) in self._arrived for peer in senders)
+
+    def receive(self, name: str, rows: Mapping[int, torch.Tensor]) -> list[int]:
+        """Copies the message of each rank j to `rows[j]`, and returns the ranks whose message does not fit."""
         key = _key(name)
         misfits = []
-        for peer in self._peers:
+        for peer in rows:
             waiting = self._arrived[peer, key]
             message = torch.frombuffer(waiting.popleft(), dtype=torch.uint8)[_KEY_BYTES:]
             if not waiting:

@@ -122,15 +122,19 @@ class Transfers:
 
         return self.start(steps(source), result.device)
 
-    def start(self, steps: Steps, device: torch.device) -> Transfer:
-        """Hands `steps` to the helper thread."""
+    def helper(self) -> HelperThread:
+        """Returns the helper thread. Its first use starts it, and must not be in a background thread."""
         if self._helper is None:
             self._helper = HelperThread("transfers", self._advance, lambda: not self._in_flight)
             self._helper.start()
             shutdown.before_shut_down(self._helper.close)
+        return self._helper
+
+    def start(self, steps: Steps, device: torch.device) -> Transfer:
+        """Hands `steps` to the helper thread."""
         transfer = Transfer(steps, device)
         self._in_flight.append(transfer)
-        self._helper.wake()
+        self.helper().wake()
         return transfer
 
     def are_done(self, transfers: Sequence[Transfer]) -> bool:

@@ -30,7 +30,7 @@ from pushreduce.communication.runtime.health import shutdown
 
 _DIRECTORY = "/dev/shm"
 
-_LOOPBACK = "127.0.0.1"
+LOOPBACK = "127.0.0.1"
 
 
 class HostMemory(HostGroup):
@@ -85,7 +85,7 @@ class HostMemory(HostGroup):
 
     def obstacle_to_averages(self, device: torch.device, num_bytes: int) -> str:
         if device.type == "cuda":
-            probe, create = _nccl_among(self, open_store(self), device)
+            probe, create = nccl_among(self.rank, self.size, open_store(self), device)
             problem = probe.find_problem(create)
             self.barrier()  # After this, no rank uses the first rank's store.
             return problem
@@ -139,11 +139,11 @@ class HostDevices(DeviceGroup):
         store = open_store(host)
         self._group: Any = None
         if kind == "cuda":
-            probe, create = _nccl_among(host, store, scratch.device)
+            probe, create = nccl_among(host.rank, host.size, store, scratch.device)
             self._group = probe.open(create)
         self._is_nccl = self._group is not None
         if not self._is_nccl:
-            options = torch_private.gloo_options(_LOOPBACK, dist.constants.default_pg_timeout)
+            options = torch_private.gloo_options(LOOPBACK, dist.constants.default_pg_timeout)
             self._group = dist.ProcessGroupGloo(
                 dist.PrefixStore("gloo", store), host.rank, host.size, options
             )
@@ -178,8 +178,8 @@ def open_store(host: HostGroup) -> dist.TCPStore:
     port = host.shared(1, torch.int64)
     if host.rank > 0:
         host.barrier()
-        return dist.TCPStore(_LOOPBACK, int(port), is_master=False)
-    store = serve_store(_LOOPBACK)
+        return dist.TCPStore(LOOPBACK, int(port), is_master=False)
+    store = serve_store(LOOPBACK)
     port.fill_(store.port)
     host.barrier()
     return store
@@ -196,15 +196,15 @@ def serve_store(address: str) -> dist.TCPStore:
     )
 
 
-def _nccl_among(
-    host: HostGroup, store: dist.TCPStore, device: torch.device
+def nccl_among(
+    rank: int, size: int, store: dist.TCPStore, device: torch.device
 ) -> tuple[Probe, Callable[[str], Any]]:
     """Returns a probe of the host's GPUs, and the function that creates their groups."""
     nccl.stay_on_host()
 
     def create(purpose: str) -> Any:
         # A connection to the store serves one call at a time, and NCCL's may never return.
-        own = dist.PrefixStore(purpose, dist.TCPStore(_LOOPBACK, store.port, is_master=False))
-        return torch_private.new_nccl(own, host.rank, host.size, device, dist.constants.default_pg_timeout)
+        own = dist.PrefixStore(purpose, dist.TCPStore(LOOPBACK, store.port, is_master=False))
+        return torch_private.new_nccl(own, rank, size, device, dist.constants.default_pg_timeout)
 
-    return Probe(store, host.rank, host.size, device, is_local=True), create
+    return Probe(store, rank, size, device, is_local=True), create

@@ -1,0 +1,1 @@
+"""The speed and the fidelity of compressed gradients on a real GPU."""

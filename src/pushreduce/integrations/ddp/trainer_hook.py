@@ -1,0 +1,77 @@
+"""Registers the communication hook on the DDP wrapper of a trainer, which exists only while that trains."""
+
+from __future__ import annotations
+
+from functools import partial
+from importlib import import_module
+from typing import Any, Literal
+
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from pushreduce import torch_private
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime import launch
+from pushreduce.engine.collectives.group_calls import GroupCalls
+from pushreduce.integrations.ddp.compression_hook import CompressionState, compression_hook
+
+_LIGHTNING_PACKAGES = {"lightning": "lightning.pytorch", "pytorch_lightning": "pytorch_lightning"}
+
+
+def compress_gradients(trainer: Any, bits: int | Literal["auto"] = "auto") -> CompressionState:
+    """Gives a `Trainer` of Transformers or Lightning the communication hook. Call it on all ranks, before training.
+
+    It has no effect in a single process, or where pushreduce itself averages the trainer's gradients.
+
+    Args:
+        bits: See `CompressionState`.
+
+    Returns:
+        The hook's state, whose figures can be logged.
+
+    Raises:
+        ValueError: If `trainer` is no such trainer. Training raises it if the ranks do not use DDP.
+    """
+    state = CompressionState(bits)
+    packages = {
+        kind.__module__.partition(".")[0] for kind in type(trainer).__mro__ if kind.__name__ == "Trainer"
+    }
+    if "transformers" in packages:
+        from transformers import TrainerCallback
+
+        class CompressionCallback(TrainerCallback):
+            def on_train_begin(self, *_: Any, **__: Any) -> None:
+                _register(state, trainer.model_wrapped)
+
+        trainer.add_callback(CompressionCallback())
+    elif lightning := packages & _LIGHTNING_PACKAGES.keys():
+        callbacks = import_module(f"{_LIGHTNING_PACKAGES[lightning.pop()]}.callbacks")
+        trainer.callbacks.append(
+            callbacks.LambdaCallback(on_train_start=partial(_register_in_lightning, state))
+        )
+    else:
+        raise UsageError(
+            f"compress_gradients has been given a {type(trainer).__name__}: pass a Trainer of Transformers or "
+            "Lightning, or register compression_hook on the DDP wrapper yourself"
+        )
+    return state
+
+
+def _register_in_lightning(state: CompressionState, trainer: Any, _module: Any) -> None:
+    _register(state, trainer.strategy.model)
+
+
+def _register(state: CompressionState, model: Any) -> None:
+    # torch.compile may have put a module of its own around the wrapper.
+    wrapper = next((each for each in model.modules() if isinstance(each, DistributedDataParallel)), None)
+    if wrapper is not None:
+        state.process_group = wrapper.process_group
+        if not torch_private.has_registered(wrapper, compression_hook):
+            wrapper.register_comm_hook(state, compression_hook)
+        return
+    is_ours = (launch.has_agent() or isinstance(dist.group.WORLD, GroupCalls)) and not launch.is_under_ddp()
+    if dist.is_initialized() and dist.get_world_size() > 1 and not is_ours:
+        raise UsageError(
+            f"compress_gradients needs DDP, but the trainer's model is a {type(model).__name__}: use the trainer's "
+            "DDP strategy instead of FSDP or DeepSpeed, or remove that call"
+        )
