@@ -264,8 +264,11 @@ def backend_of(group: Any, device: torch.device) -> Any:
 def as_one_call(backend: Any) -> Iterator[None]:
     """Lets NCCL run the block's sends and receives together, and makes the current stream wait for them."""
     backend._start_coalescing()
-    yield
-    backend._end_coalescing().wait()
+    try:
+        yield
+    finally:
+        work = backend._end_coalescing()
+    work.wait()
 
 
 def timeout_of(group: Any, device: torch.device) -> timedelta:
@@ -294,11 +297,13 @@ def gloo_options(address: str, timeout: timedelta) -> Any:
 
 
 def new_nccl(store: Any, rank: int, size: int, device: torch.device, timeout: timedelta) -> Any:
-    """Returns a new NCCL backend. It connects at once, and without a device it would choose a GPU by the rank."""
+    """Returns a new NCCL backend for a device."""
     backend: Any = torch.distributed.ProcessGroupNCCL
     options = backend.Options()
     options._timeout = timeout
-    return backend(store, rank, size, options, device_id=device)
+    # The newer class connects at once, and without a device it would choose a GPU by the rank.
+    connects_at_once = backend is getattr(torch.distributed, "ProcessGroupNCCL2", None)
+    return backend(store, rank, size, options, **({"device_id": device} if connects_at_once else {}))
 
 
 def set_timeout(group: Any, timeout: timedelta) -> None:

@@ -121,7 +121,9 @@ class HalfMessage(FlatMessage):
 
     def __init__(self, communicator: Averaging, name: str, parameters: Tensors) -> None:
         super().__init__(communicator, name, parameters)
-        self._plan = HostAverage(communicator.hosts, PlainFormat(torch.bfloat16), self._num_elements)
+        self._plan = HostAverage(
+            communicator.hosts, PlainFormat(torch.bfloat16, communicator.size), self._num_elements
+        )
         self.num_bytes = self._plan.num_bytes
 
     def _average(self, flat: torch.Tensor) -> Handle:
@@ -164,7 +166,7 @@ class FactoredMessage(FlatMessage):
     def reset_unless(self, is_finite: torch.Tensor) -> None:
         """Sets the residuals to zero unless the boolean scalar is true, without waiting for an accelerator."""
         if not (is_finite.is_cpu and is_finite):
-            self._residual.mul_(is_finite.to(self._residual.device))
+            self._residual.masked_fill_(~is_finite.to(self._residual.device), 0.0)
 
     def sum_of(self, mean: torch.Tensor) -> torch.Tensor:
         return self._total
@@ -187,13 +189,18 @@ class FactoredMessage(FlatMessage):
         for start, stop in batched(bounds, 2, strict=True):
             if start < stop:
                 gradient, residual = flat[start:stop], self._residual[start:stop]
-                gradient.add_(due := due_part(residual, gradient))
-                residual.sub_(due)
+                gradient.add_(due_part(residual, gradient, self._communicator.size))
+                residual.zero_()
 
 
-def due_part(residual: torch.Tensor, gradient: torch.Tensor) -> torch.Tensor:
-    """Returns a residual without the values whose gradient is zero, which must stay zero as that of a pruned weight."""
-    return residual * (gradient != 0)
+def due_part(residual: torch.Tensor, gradient: torch.Tensor, num_ranks: int) -> torch.Tensor:
+    """Returns what a gradient may take over of a residual that the factored format has left elsewhere.
+
+    As in that format, a zero stays zero, and the errors of a spike shrink. They may be those of all ranks' sum.
+    """
+    due = residual * (gradient != 0)
+    own_norm, norm = (torch.linalg.vector_norm(each, dtype=torch.float64) for each in (gradient, due))
+    return due.mul_((num_ranks**0.5 * own_norm / norm).nan_to_num(1.0).clamp(max=1.0))
 
 
 class RoundedMessage(Message):

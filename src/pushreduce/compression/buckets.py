@@ -76,6 +76,8 @@ class GradientBuckets:
         self._name = name
         self._seed = seed
         self._has_residuals = has_residuals
+        self._is_factored = compression.is_auto or compression.width is not None
+        """Whether the residuals come from the factored format. Those of others may hold many steps' gradients."""
         self._layout = [tuple(indices) for indices in layout]
         self.chooser: BitChooser | None = None
         if compression.is_auto:
@@ -283,7 +285,9 @@ class GradientBuckets:
         returned = self._returned.pop(index, 0.0)
         if (residual := self._loose_residuals.pop(index, None)) is None:
             return returned
-        return due_part(residual, gradient) + returned
+        if self._is_factored:
+            residual = due_part(residual, gradient, self._communicator.size)
+        return residual + returned
 
     def _send_small(self) -> None:
         by_dtype: dict[torch.dtype, list[int]] = {}

@@ -33,7 +33,7 @@ class Event:
 class Nccl:
     Options = SimpleNamespace
 
-    def __init__(self, store, rank, size, options, device_id):
+    def __init__(self, store, rank, size, options):
         self._gloo = dist.ProcessGroupGloo(store, rank, size)
 
     def abort(self):

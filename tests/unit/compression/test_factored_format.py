@@ -121,7 +121,7 @@ def test_decoding_equals_an_independent_reading_of_the_bytes(new_codec, bits):
     message, out = sender.encode(matrix), torch.empty_like(sender.residual)
     sender.codec.decode(message[None], 1.0, out)
     np.testing.assert_array_equal(
-        out.cpu().view_as(matrix), read_by_hand(message, bits, 3).astype(np.float32)
+        out.cpu().view_as(matrix), read_by_hand(message, bits, 3 * (bits < 8)).astype(np.float32)
     )
 
 
@@ -130,7 +130,7 @@ def test_the_error_is_a_share_of_what_the_directions_leave_and_stays_in_the_resi
     matrix, noise = gradient()
     sender = Sender(new_codec, [matrix], bits)
     first = sender.send(matrix)
-    assert torch.dist(first, matrix) < error * noise.norm()
+    assert torch.dist(first, matrix) < error * (noise if bits < 8 else matrix).norm()
     torch.testing.assert_close(first + sender.send(matrix) + sender.errors, 2 * matrix, atol=1e-4, rtol=1e-5)
 
 
@@ -234,7 +234,8 @@ def test_the_kernels_decode_the_bits_of_the_definition_on_odd_shapes_and_strides
 
 @needs_kernels
 def test_the_kernels_pass_the_check_of_their_first_use():
-    assert difference_on(DEVICE) == ""
+    for dtype in [torch.float32] if IS_INTERPRETED else [torch.float32, torch.bfloat16, torch.float16]:
+        assert difference_on(DEVICE, dtype) == ""
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 8, 50])

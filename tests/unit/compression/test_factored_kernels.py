@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -46,9 +47,11 @@ def test_the_kernels_pass_the_formats_tests_in_the_interpreter(chosen):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("capability", [75, 80, 90, 120])
-def test_the_kernels_compile(capability):
-    assert output_of(HERE / "compile_kernels.py", capability).split() == KERNELS
+@pytest.mark.parametrize(
+    ("capability", "dtype"), [(75, "float16"), (80, "bfloat16"), (90, "float32"), (120, "float32")]
+)
+def test_the_kernels_compile(capability, dtype):
+    assert output_of(HERE / "compile_kernels.py", capability, dtype).split() == KERNELS
 
 
 class Operators(TorchDispatchMode):
@@ -70,7 +73,7 @@ class Operators(TorchDispatchMode):
 def test_a_bucket_takes_few_launches_and_no_wait(monkeypatch, hosts, num_launches, num_layers):
     """A tensor on the meta device has no values, so any wait for one would raise an error."""
     operators = Operators()
-    monkeypatch.setattr(codec, "has_kernels", lambda device: True)
+    monkeypatch.setattr(codec, "has_kernels", lambda device, dtype: True)
     monkeypatch.setattr(
         triton.runtime.JITFunction, "run", lambda kernel, *_, **__: operators.counts.update([kernel.__name__])
     )
@@ -88,11 +91,12 @@ def test_a_bucket_takes_few_launches_and_no_wait(monkeypatch, hosts, num_launche
 
 @pytest.mark.parametrize("outcome", ["they decode other values than the CPU", RuntimeError("no C compiler")])
 def test_a_gpu_whose_kernels_fail_their_check_takes_the_definition_and_says_so(monkeypatch, outcome):
-    def difference_on(device):
+    def difference_on(device, dtype):
         if isinstance(outcome, Exception):
             raise outcome
         return outcome
 
+    monkeypatch.setattr(torch.cuda, "device", nullcontext)
     monkeypatch.setattr(codec, "difference_on", difference_on)
     with pytest.warns(UserWarning, match=f"without its kernels.*{outcome}"):
-        assert not codec.has_kernels.__wrapped__(torch.device("cuda", 0))
+        assert not codec.has_kernels.__wrapped__(torch.device("cuda", 0), torch.float32)

@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from pushreduce.communication.interface.host_average import HostAverage, PlainFormat
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.compression.buckets import GradientBuckets
 from pushreduce.compression.error_feedback import shaped_like
@@ -82,3 +83,26 @@ def test_the_fewest_bits_of_auto_depend_on_the_hosts_and_not_on_the_ranks(num_ra
 
     cluster = SimulatedCluster(num_ranks, ranks_per_host=ranks_per_host, average_seconds=average_seconds)
     assert set(cluster.run(body)) == {bits}
+
+
+@pytest.mark.parametrize("later_bits", [4, 32])
+def test_the_errors_of_a_spike_do_not_return_when_the_shares_or_the_width_change(later_bits):
+    def body(communicator):
+        gradients = draw(torch.Generator().manual_seed(0))
+        buckets = GradientBuckets(communicator, PARAMETERS, compression_of_width(4))
+        buckets.send({index: 1000 * gradient for index, gradient in gradients.items()})
+        buckets.wait()
+        buckets.set_compression(compression_of_width(later_bits))
+        buckets.send({index: gradients[index] for index in (2, 1, 0)})
+        return buckets.wait()[0].norm() / gradients[0].norm()
+
+    assert max(SimulatedCluster(4, ranks_per_host=2).run(body)) < 1.5
+
+
+def test_a_sum_in_float16_may_exceed_its_range():
+    def body(communicator):
+        values = torch.full([100], 40_000.0, dtype=torch.float16)
+        average = HostAverage(communicator.hosts, PlainFormat(torch.float16, communicator.size), len(values))
+        return communicator.run_stages_async(values, "x", average.stages(values, values[:0])).wait()
+
+    assert all((mean == 40_000).all() for mean in SimulatedCluster(8, ranks_per_host=2).run(body))

@@ -353,7 +353,7 @@ def _patch_cuda(patch, mode: _FakeGpus) -> None:
             super().set_result(result)
 
     patch(torch.futures, "Future", Future)
-    patch(codec, "has_kernels", lambda device: False)
+    patch(codec, "has_kernels", lambda device, dtype: False)
     patch(torch.cuda, "reset_peak_memory_stats", reset_peak)
     if shards := sys.modules.get("pushreduce.engine.sharding.shards"):
         patch(shards, "pin", pin)

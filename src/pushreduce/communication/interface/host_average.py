@@ -140,8 +140,10 @@ class HostAverage:
 class PlainFormat:
     """Sends each value in a floating-point type, and keeps no errors."""
 
-    def __init__(self, dtype: torch.dtype) -> None:
+    def __init__(self, dtype: torch.dtype, num_ranks: int) -> None:
         self._dtype = dtype
+        # A sum could leave the small range of float16 although the mean does not.
+        self._scale = 0.5 ** (num_ranks - 1).bit_length() if dtype == torch.float16 else 1.0
 
     def cuts(self, start: int, stop: int, count: int) -> list[int]:
         return [start + (stop - start) * part // count for part in range(count + 1)]
@@ -154,23 +156,27 @@ class PlainFormat:
         for start, stop in ranges:
             first = joined.pop().start if joined and joined[-1].stop == start - origin else start - origin
             joined.append(slice(first, stop - origin))
-        return _PlainCodec(joined, self._dtype)
+        return _PlainCodec(joined, self._dtype, self._scale)
 
 
 class _PlainCodec:
-    def __init__(self, ranges: Sequence[slice], dtype: torch.dtype) -> None:
+    def __init__(self, ranges: Sequence[slice], dtype: torch.dtype, scale: float) -> None:
         self._ranges = ranges
         self._dtype = dtype
+        self._scale = scale
         self._sizes = [(each.stop - each.start) * dtype.itemsize for each in ranges]
         self.num_bytes = sum(self._sizes)
 
     def encode(self, values: torch.Tensor, residual: torch.Tensor, message: torch.Tensor) -> None:
         for each, record in zip(self._ranges, message.split(self._sizes), strict=True):
             if record.numel():
-                record.view(self._dtype).copy_(values[each])
+                record.view(self._dtype).copy_(
+                    values[each] if self._scale == 1 else values[each] * self._scale
+                )
 
     def decode(self, messages: torch.Tensor, factor: float, out: torch.Tensor) -> None:
         dtype = torch.promote_types(self._dtype, torch.float32)
         for each, records in zip(self._ranges, messages.split(self._sizes, 1), strict=True):
             for tile in tiles(out[each]):
-                torch.mul(records.view(self._dtype)[:, tile].sum(0, dtype=dtype), factor, out=out[each][tile])
+                total = records.view(self._dtype)[:, tile].sum(0, dtype=dtype)
+                torch.mul(total, factor / self._scale, out=out[each][tile])

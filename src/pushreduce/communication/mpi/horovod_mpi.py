@@ -80,6 +80,8 @@ class HorovodMPI(RealCommunicator):
             without_nccl, self._messages.poll, lambda: mixed or _conflict_with_script()
         )
         self._has_nccl_answered = False
+        self._beside_nccl: set[str] = set()
+        """The averages in flight that use NCCL within the hosts. Horovod's own NCCL could deadlock with that."""
         self._long_pause = long_pause_seconds(this_launch(), num_cores())
         self._compressed = CompressedAverages(self._transfers, self._messages)
         shutdown.before_shut_down(horovod_thread.close, first=True)
@@ -122,6 +124,7 @@ class HorovodMPI(RealCommunicator):
         hosts = Hosts(self.allgather(_allgather(in_host, self.rank)[0]), self.rank)
         if len(hosts.local) > 1:
             self._host_link = HostLink(hosts.local, self.rank, partial(_allgather, in_host))
+            shutdown.before_shut_down(self._host_link.close)
         in_host.Free()
         return hosts
 
@@ -133,10 +136,13 @@ class HorovodMPI(RealCommunicator):
                 self._compressed.transfer(name, stage)
 
         def take() -> torch.Tensor:
+            self._beside_nccl.discard(name)
             outcome.result()
             return values
 
         self._claim(name)
+        if self.hosts.count < self.size:
+            self._beside_nccl.add(name)
         self._transfers.helper()
         computed = sleeping_event(values.device)
         outcome = run_in_threads(name, self._counting(stages), values.device, transfer, computed)
@@ -227,7 +233,7 @@ class HorovodMPI(RealCommunicator):
         """Starts `operation` on every segment's input and output. The outputs make up `work`."""
         self._claim(name)
         named = [(partial(operation, f"{name}.{index}"), pair) for index, pair in enumerate(segments)]
-        if not self._transfers.stages(work):
+        if not (self._transfers.stages(work) or (work.is_cuda and self._beside_nccl)):
             try:
                 return self._in_flight(name, [start(*pair) for start, pair in named], work, result)
             except HorovodInternalError as error:

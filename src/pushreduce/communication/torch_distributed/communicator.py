@@ -117,9 +117,10 @@ class TorchDistributed(RealCommunicator):
                 running = run_in_threads(name, self._counting(stages), device, transfer, computed)
             else:
                 assert computed is not None
-                with links.ending_job_on_failure("another rank"):
-                    stream = nccl.queue(self._counting(stages), computed)
-                running = after_stream(stream)
+                try:
+                    running = after_stream(nccl.queue(self._counting(stages), computed))
+                except Exception as error:  # The thread that waits raises it.
+                    (running := Future()).set_exception(error)
             running.add_done_callback(partial(_pass_on, outcome))
 
         computed = sleeping_event(device)
@@ -141,7 +142,7 @@ class TorchDistributed(RealCommunicator):
     def _transfer_within_host(self, name: str, device: torch.device, stage: Stage) -> None:
         assert self._host_link is not None
         with links.ending_job_on_failure("a rank of this host"):
-            self._host_link.transfer(device, name, stage)
+            self._host_link.transfer(torch.device("cpu") if self.mixes_devices else device, name, stage)
 
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
         if self.size == 1:

@@ -173,7 +173,7 @@ class GlooAveraging:
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
         mean = buffer.clone() if out is None else out.copy_(buffer)
         values = mean.view(-1)
-        average = HostAverage(self.hosts, PlainFormat(values.dtype), len(values))
+        average = HostAverage(self.hosts, PlainFormat(values.dtype, self.size), len(values))
         return self.run_stages_async(mean, name, average.stages(values, values[:0]))
 
     def run_stages_async(self, values: torch.Tensor, name: str, stages: Stages) -> Handle:

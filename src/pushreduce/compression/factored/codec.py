@@ -22,6 +22,7 @@ class FactoredFormat:
         self._spans = spans_of(parameters)
         self._bits = bits
         self._device = parameters[0].device
+        self._dtype = parameters[0].dtype
 
     def cuts(self, start: int, stop: int, count: int) -> list[int]:
         return cuts_of(self._spans, start, stop, count)
@@ -38,7 +39,11 @@ class FactoredFormat:
         """The first call for a GPU compiles and checks the kernels."""
         pieces = self.pieces(ranges, origin)
         # The kernels add with atomics, whose order varies.
-        if pieces and not torch.are_deterministic_algorithms_enabled() and has_kernels(self._device):
+        if (
+            pieces
+            and not torch.are_deterministic_algorithms_enabled()
+            and has_kernels(self._device, self._dtype)
+        ):
             from pushreduce.compression.factored.launches import KernelCodec
 
             return KernelCodec(pieces, self._bits, self._device)
@@ -74,7 +79,7 @@ class DefinedCodec:
 
 
 @cache
-def has_kernels(device: torch.device) -> bool:
+def has_kernels(device: torch.device, dtype: torch.dtype) -> bool:
     """Returns whether the kernels agree with the definition on a device. It warns if a GPU has to do without them."""
     if device.type != "cuda":
         return False
@@ -82,7 +87,8 @@ def has_kernels(device: torch.device) -> bool:
         problem = "Triton is not installed"
     else:
         try:
-            problem = difference_on(device)
+            with torch.cuda.device(device):
+                problem = difference_on(device, dtype)
         except Exception as error:  # Triton raises many kinds, for example where there is no C compiler.
             last_line = str(error).strip().rpartition("\n")[2]
             problem = f"Triton has failed ({type(error).__name__}: {last_line})"
@@ -95,7 +101,7 @@ def has_kernels(device: torch.device) -> bool:
     return not problem
 
 
-def difference_on(device: torch.device) -> str:
+def difference_on(device: torch.device, dtype: torch.dtype) -> str:
     """Returns how the kernels differ from the definition on a small bucket, or "" if they do not."""
     from pushreduce.compression.factored.launches import KernelCodec
 
@@ -103,22 +109,22 @@ def difference_on(device: torch.device) -> str:
     shapes = [(150, 290), (37,), (200, 12)]
     tensors = [torch.randn(shape, generator=generator, dtype=torch.float32, device="cpu") for shape in shapes]
     tensors[0][3] = tensors[0][:, 5] = tensors[0][40:50, 7] = 0
-    gradient = torch.cat([tensor.flatten() for tensor in tensors])
+    gradient = torch.cat([tensor.flatten() for tensor in tensors]).to(dtype)
     pieces = pieces_of(spans_of(tensors), 0, len(gradient))
     for bits in (8, 3):
         defined, fused = DefinedCodec(pieces, bits), KernelCodec(pieces, bits, device)
         messages = gradient.new_zeros((2, defined.num_bytes), dtype=torch.uint8)
-        expected_errors, expected = torch.zeros_like(gradient), torch.empty_like(gradient)
-        defined.encode(gradient, expected_errors, messages[0])
+        errors, total = (torch.zeros_like(gradient, dtype=torch.float32) for _ in range(2))
+        own_errors, decoded = errors.to(device, copy=True), gradient.to(device, copy=True)
+        defined.encode(gradient, errors, messages[0])
         messages = messages.to(device)
-        errors, decoded = torch.zeros_like(gradient, device=device), torch.empty_like(gradient, device=device)
-        fused.encode(gradient.to(device, copy=True), errors, messages[1])
+        fused.encode(decoded, own_errors, messages[1])
         fused.decode(messages, 1 / 3, decoded)
-        defined.decode(messages.cpu(), 1 / 3, expected)
-        if not torch.equal(decoded.cpu(), expected):
+        defined.decode(messages.cpu(), 1.0, total)
+        if not torch.equal(decoded.cpu(), (total * (1 / 3)).to(dtype)):
             return "they decode other values than the CPU"
         # The vectors' rounding errors are dropped, and are the largest term here.
-        lost = 2 * gradient - 3 * expected - expected_errors - errors.cpu()
-        if not (lost.abs().max() < 0.02 and errors.cpu().norm() < 1.1 * expected_errors.norm()):
+        lost = 2 * gradient - total - errors - own_errors.cpu()
+        if not (lost.abs().max() < 0.02 and own_errors.cpu().norm() < 1.1 * errors.norm()):
             return "they encode with larger errors than the CPU"
     return ""

@@ -4,8 +4,8 @@ Decoding gives the same bits on all hardware. The sums of whole numbers in the r
 are their products with the scales. Only the additions of those terms round, element by element and in a fixed order.
 
 A *hole* is a value of the gradient that is zero or not finite. It arrives as zero or NaN, and its residual waits for a
-later gradient. An empty row or column has a scale of zero. A block with other holes is not rotated, and spends one of
-its codes on them.
+later gradient. An empty row or column has a scale of zero. A block with other holes is *plain*: it is not rotated,
+and spends one of its codes on them. In 8 bits, all blocks are plain.
 """
 
 from __future__ import annotations
@@ -17,7 +17,15 @@ from functools import cache
 import torch
 from torch.nn.functional import pad
 
-from pushreduce.compression.factored.layout import BLOCK, GROUP, MAX_RANK, Fields, Matrix, round_up
+from pushreduce.compression.factored.layout import (
+    BLOCK,
+    GROUP,
+    MAX_RANK,
+    PLAIN_BITS,
+    Fields,
+    Matrix,
+    round_up,
+)
 
 REACH = {8: 1.0, 4: 0.96, 3: 0.87, 2: 0.74}
 """By the bits, the share of a block's largest magnitude that the levels cover, for the least error on normal values."""
@@ -34,6 +42,8 @@ RANGE_OF_UNITS = 16
 """The largest ratio of two directions' units. With it, the sums in L R^T have at most 22 bits."""
 SCALE_SHIFT, SCALE_BIAS = 21, 4 * (127 - 30)
 """A column's scale is the float32 number with the bits (code + bias) << shift, or 0 for the code 0."""
+BELOW_STEP = (1 << 17) - 1
+"""The bits of a float32 number that the step of a plain block lacks."""
 SKETCH_PERIOD = 64
 """The number of rows after which the random signs of the first guess at the directions repeat."""
 _CACHED_ELEMENTS = 1 << 17
@@ -64,23 +74,25 @@ def encode(
     keep = (LARGEST_RESIDUAL[bits] * norm / _norm(rest).clamp(min=TINY)).clamp(max=1.0).float()
     (rest.mul_(keep) if _may_be(keep < 1) else rest).add_(own)
 
-    _find_directions(own, rest, norm.clamp(TINY, 1 / TINY**1.5).reciprocal().float(), fields)
-    rest.addmm_(fields.left.float().T, fields.right * fields.units, alpha=-1)
+    if bits != PLAIN_BITS:
+        _find_directions(own, rest, norm.clamp(TINY, 1 / TINY**1.5).reciprocal().float(), fields)
+        rest.addmm_(fields.left.float().T, fields.right * fields.units, alpha=-1)
     if present is not None:
         rest.mul_(present)
     block_sums = _find_scales(rest, fields.scales)
     scales = _scales_of(fields.scales)
-    is_plain = torch.zeros_like(block_sums, dtype=torch.bool)
-    has_lost = is_plain if is_lost is None else _blocks(is_lost).any(2, keepdim=True)
+    is_plain = torch.full_like(block_sums, bits == PLAIN_BITS, dtype=torch.bool)
+    has_lost = torch.zeros_like(is_plain) if is_lost is None else _blocks(is_lost).any(2, keepdim=True)
     if present is not None:
         # In an empty row or column, the scales and the directions give zero without a code.
         has_column = fields.scales.bool() | fields.right.any(0)
         has_row = block_sums.bool() | fields.left.any(0)[:, None, None]
         holes = (1 - present).mul_(has_column.float())
-        is_plain = has_lost | (has_row & _blocks(holes).amax(2, keepdim=True).bool())
+        is_plain |= has_lost | (has_row & _blocks(holes).amax(2, keepdim=True).bool())
     for rows in _slabs(rest):
-        may_escape = present is not None and _may_be(is_plain[rows].any())
-        escapes = 1 - _blocks(present[rows]) if may_escape else None  # type: ignore[index]
+        escapes = (
+            1 - _blocks(present[rows]) if present is not None and _may_be(is_plain[rows].any()) else None
+        )
         _round_rest(rest[rows], scales, is_plain[rows], has_lost[rows], escapes, bits, _rows_of(fields, rows))
     if present is not None:
         rest.add_(waiting)
@@ -150,15 +162,17 @@ def _round_rest(
     ones, and its code 0 marks a hole. The last bit of a plain block's step says that its holes are NaN.
 
     Args:
-        is_plain, has_lost: which blocks have holes, and which have values that are not finite [rows, blocks, 1].
-        escapes: 1 at the holes [rows, blocks, BLOCK], or None if no block is plain.
+        is_plain, has_lost: which blocks are plain, and which have values that are not finite [rows, blocks, 1].
+        escapes: 1 at the holes [rows, blocks, BLOCK], or None if no plain block has any.
     """
     half, plain = 2 ** (bits - 1), is_plain.float()
     y = _blocks(rest * torch.where(scales > 0, scales.reciprocal(), 0.0))
-    y = _rotated(y, rotation(y.device), None if escapes is None else plain)
+    y = _rotated(y, rotation(y.device), is_plain)
     spacing = y.abs().amax(2, keepdim=True).mul_(REACH[bits] / half).clamp_(min=TINY)
+    # A spacing that a step can hold exactly spares 8 bits a second rounding error of their own size.
+    spacing.view(torch.int32).bitwise_or_(BELOW_STEP).add_(1)
     codes = y.mul_(spacing.reciprocal()).add(half + plain / 2).floor_().clamp_(0, 2 * half - 1)
-    if escapes is not None:
+    if _may_be(is_plain.any()):
         codes.clamp_(min=plain)
     levels = torch.add(1 - 2 * half - plain, codes, alpha=2)
     levels.flatten(1)[:, round_up(len(scales), GROUP) :] = 0
@@ -177,12 +191,13 @@ def _round_rest(
 def _decoded(fields: Fields, right: torch.Tensor, scales: torch.Tensor, bits: int) -> torch.Tensor:
     """Returns some rows of one sender's matrix."""
     is_plain = fields.steps < 0
-    codes = _blocks(_unpack(fields.codes, bits).float())
+    unpacked = _unpack(fields.codes, bits)
+    codes = _blocks(unpacked.float())
     levels = torch.add(1 - 2**bits - is_plain.float(), codes, alpha=2)
     values = (fields.left.float().T @ right).addcmul_(
         _stepped(levels, fields.steps)[:, : len(scales)], scales
     )
-    if _may_be(is_plain.any()):
+    if _may_be(is_plain.any()) and _may_be(unpacked.amin() == 0):
         present = codes.add_(1 - is_plain.float()).clamp_(max=1)
         if _may_be((has_lost := is_plain & (fields.steps & 1).bool()).any()):
             present.masked_fill_(has_lost & (present == 0), torch.nan)
@@ -192,18 +207,16 @@ def _decoded(fields: Fields, right: torch.Tensor, scales: torch.Tensor, bits: in
 
 def _stepped(levels: torch.Tensor, steps: torch.Tensor) -> torch.Tensor:
     """Returns the blocks' levels, rotated back and multiplied by their steps [rows, padded columns]."""
-    plain = (steps < 0).float() if _may_be((steps < 0).any()) else None
-    return (
-        _rotated(levels, rotation(levels.device).T, plain)
-        .mul_(steps.view(torch.bfloat16).abs().float())
-        .flatten(1)
-    )
+    rotated = _rotated(levels, rotation(levels.device).T, steps < 0)
+    return rotated.mul_(steps.view(torch.bfloat16).abs().float()).flatten(1)
 
 
-def _rotated(blocks: torch.Tensor, matrix: torch.Tensor, plain: torch.Tensor | None) -> torch.Tensor:
-    """Multiplies each group by a matrix, except in the blocks where `plain` is 1."""
+def _rotated(blocks: torch.Tensor, matrix: torch.Tensor, is_plain: torch.Tensor) -> torch.Tensor:
+    """Multiplies each group by a matrix, except in plain blocks. The result may be `blocks` itself."""
+    if not _may_be(~is_plain.all()):
+        return blocks
     rotated = (blocks.view(-1, GROUP) @ matrix).view_as(blocks)
-    return rotated if plain is None else rotated.lerp_(blocks, plain)
+    return rotated.lerp_(blocks, is_plain.float()) if _may_be(is_plain.any()) else rotated
 
 
 def _pack(codes: torch.Tensor, bits: int, packed: torch.Tensor) -> None:
@@ -235,10 +248,10 @@ def _fields_in(record: torch.Tensor, matrix: Matrix, bits: int) -> Fields[torch.
     places = zip(matrix.field_offsets(bits), matrix.field_bytes(bits), strict=False)
     units, steps, left, right, scales, codes = (record[start : start + size] for start, size in places)
     return Fields(
-        units.view(torch.float32).view(-1, 1),
+        units.view(torch.float32).unsqueeze(1),
         steps.view(torch.int16).view(matrix.rows, -1, 1),
-        left.view(torch.int8).view(-1, matrix.rows),
-        right.view(torch.int8).view(-1, matrix.columns),
+        left.view(torch.int8).view(matrix.rank(bits), matrix.rows),
+        right.view(torch.int8).view(matrix.rank(bits), matrix.columns),
         scales,
         codes.view(1 if bits == 8 else bits, matrix.rows, -1),
     )

@@ -18,6 +18,7 @@ TILE_ROWS = tl.constexpr(32)
 BLOCK = tl.constexpr(layout.BLOCK)
 GROUP = tl.constexpr(layout.GROUP)
 RANK = tl.constexpr(layout.MAX_RANK)
+PLAIN_BITS = tl.constexpr(layout.PLAIN_BITS)
 LINES = tl.constexpr(256)
 """The number of a thin factor's rows that a program holds at a time."""
 TINY = tl.constexpr(definition.TINY)
@@ -25,9 +26,10 @@ RIDGE = tl.constexpr(definition.RIDGE)
 RANGE_OF_UNITS = tl.constexpr(definition.RANGE_OF_UNITS)
 SCALE_SHIFT = tl.constexpr(definition.SCALE_SHIFT)
 SCALE_BIAS = tl.constexpr(definition.SCALE_BIAS)
+BELOW_STEP = tl.constexpr(definition.BELOW_STEP)
 SKETCH_PERIOD = tl.constexpr(definition.SKETCH_PERIOD)
 
-# The columns of the table. A vector has the rank 0, and one row. Its record begins at `UNITS`.
+# The columns of the table. A vector has no rows. Its record begins at `UNITS`.
 START, ROWS, COLUMNS, IS_TURNED, OWN_RANK, FIRST_TILE, FIRST_ROW, FIRST_COLUMN = map(tl.constexpr, range(8))
 UNITS, STEPS, LEFT, RIGHT, SCALES, CODES, NUM_ENTRIES = map(tl.constexpr, range(8, 15))
 
@@ -345,7 +347,7 @@ def round_rest(
     """Writes the vectors, and the matrices' scales, steps and codes. It leaves the errors in the residual."""
     piece, entry, tile = _own_tile(table, tiles)
     start = tl.load(entry + START)
-    if _int(entry, OWN_RANK) == 0:
+    if _int(entry, ROWS) == 0:
         elements, exists = _vector_places(entry, tile)
         rounded = _bfloat16_bits(tl.load(gradient + start + elements, exists, 0.0).to(tl.float32))
         tl.store(_field(message, entry, UNITS, tl.int16) + elements, rounded.to(tl.int16), exists)
@@ -368,13 +370,14 @@ def round_rest(
     has_row = (tl.max(tl.abs(rest), 1) > 0) | (tl.max(tl.abs(left), 1) > 0)
     kinds = tl.max(tl.where(is_lost, 2, (is_hole & has_column[None, :]).to(tl.int32)), 1)
     has_lost = kinds == 2
-    is_plain = has_lost | (has_row & (kinds == 1))
+    is_plain = has_lost | (has_row & (kinds == 1)) | (tl.full(kinds.shape, PLAIN_BITS, tl.int32) == bits)
     plain = is_plain.to(tl.float32)[:, None]
 
     half = (1 << (bits - 1)).to(tl.float32)
     y = rest * tl.where(scales > 0, 1 / tl.maximum(scales, TINY), 0.0)[None, :]
     y = tl.where(is_plain[:, None], y, _rotated(y, rotation, False))
     spacing = tl.maximum(tl.max(tl.abs(y), 1) * reach / half, TINY)
+    spacing = ((spacing.to(tl.int32, bitcast=True) | BELOW_STEP) + 1).to(tl.float32, bitcast=True)
     y *= (1 / spacing)[:, None]
     codes = tl.minimum(tl.maximum(tl.floor(y + half + plain / 2), plain), 2 * half - 1)
     is_sent = (columns < tl.cdiv(num_columns, GROUP) * GROUP)[None, :]
@@ -424,7 +427,7 @@ def decode(table, tiles, messages, rotation, out, num_senders, message_bytes: tl
     """Writes `factor` times the sum of all senders' messages."""
     _, entry, tile = _own_tile(table, tiles)
     start = tl.load(entry + START)
-    if _int(entry, OWN_RANK) == 0:
+    if _int(entry, ROWS) == 0:
         elements, exists = _vector_places(entry, tile)
         sums = tl.zeros((TILE_ROWS * BLOCK,), tl.float32)
         for sender in range(num_senders):

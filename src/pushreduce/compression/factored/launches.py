@@ -10,7 +10,15 @@ import torch
 
 from pushreduce.communication.interface import pinned_memory
 from pushreduce.compression.factored import definition, kernels
-from pushreduce.compression.factored.layout import BLOCK, MAX_RANK, Matrix, Piece, record_offsets, round_up
+from pushreduce.compression.factored.layout import (
+    BLOCK,
+    MAX_RANK,
+    PLAIN_BITS,
+    Matrix,
+    Piece,
+    record_offsets,
+    round_up,
+)
 
 _TILE_ROWS = kernels.TILE_ROWS.value
 # The results do not depend on fused multiply-adds, but Triton warns unless it is told whether to use them.
@@ -36,20 +44,11 @@ class KernelCodec:
             if isinstance(piece, Matrix):
                 lines = first_rows[number], first_columns[number]
                 fields = [offset + field for field in piece.field_offsets(bits)[:-1]]
-                table[number] = [*piece, piece.rank, first_tiles[number], *lines, *fields]
+                table[number] = [*piece, piece.rank(bits), first_tiles[number], *lines, *fields]
             else:
-                length = piece.stop - piece.start
-                table[number, : kernels.STEPS.value] = [
-                    piece.start,
-                    1,
-                    length,
-                    0,
-                    0,
-                    first_tiles[number],
-                    0,
-                    0,
-                    offset,
-                ]
+                columns = [kernels.START, kernels.COLUMNS, kernels.FIRST_TILE, kernels.UNITS]
+                entries = piece.start, piece.stop - piece.start, first_tiles[number], offset
+                table[number, [column.value for column in columns]] = entries
         self._table = _on_device(table, device)
         self._tiles = _on_device(np.repeat(np.arange(len(placed), dtype=np.int32), counts), device)
         self._num_matrices = len(matrices)
@@ -77,10 +76,11 @@ class KernelCodec:
         if self._num_matrices:
             by_tile, by_matrix = (self._num_matrix_tiles,), (self._num_matrices,)
             kernels.measure[by_tile](*tiled, definition.sketch_signs(device), squares, sketch, **_FOR_TILES)
-            kernels.project[by_tile](*tiled, squares, sketch, basis, largest, **_FOR_TILES)
-            kernels.round_left[by_matrix](table, basis, gains, message, **_FOR_MATRICES)
-            kernels.project_back[by_tile](*tiled, squares, gains, right, message, largest, **_FOR_TILES)
-            kernels.round_right[by_matrix](table, right, message, **_FOR_MATRICES)
+            if self._bits != PLAIN_BITS:
+                kernels.project[by_tile](*tiled, squares, sketch, basis, largest, **_FOR_TILES)
+                kernels.round_left[by_matrix](table, basis, gains, message, **_FOR_MATRICES)
+                kernels.project_back[by_tile](*tiled, squares, gains, right, message, largest, **_FOR_TILES)
+                kernels.round_right[by_matrix](table, right, message, **_FOR_MATRICES)
             kernels.sum_columns[by_tile](*tiled, squares, column_sums, message, largest, **_FOR_TILES)
         rotation, reach = definition.rotation(device), definition.REACH[self._bits]
         kernels.round_rest[(len(self._tiles),)](

@@ -19,6 +19,8 @@ GROUP = 16
 BLOCK = 128
 """The number of neighbours in a row that share a step."""
 MAX_RANK = 16
+PLAIN_BITS = 8
+"""This width is fine enough without directions and rotations, which are most of the arithmetic."""
 _BITS_OF_DIRECTIONS = 0.25
 """The bits per value that the directions may take."""
 _MIN_ELEMENTS = 1024
@@ -65,7 +67,7 @@ class Fields[T](NamedTuple):
     units: T
     """float32 [rank, 1]: the factor on each direction, which is a power of two."""
     steps: T
-    """int16 [rows, blocks, 1]: each block's scale in bfloat16. Its sign bit says that the block has holes."""
+    """int16 [rows, blocks, 1]: each block's scale in bfloat16. Its sign bit says that the block is not rotated."""
     left: T
     """int8 [rank, rows]"""
     right: T
@@ -89,9 +91,10 @@ class Matrix(NamedTuple):
     def stop(self) -> int:
         return self.start + self.rows * self.columns
 
-    @property
-    def rank(self) -> int:
-        """The number of leading directions."""
+    def rank(self, bits: int) -> int:
+        """Returns the number of leading directions."""
+        if bits == PLAIN_BITS:
+            return 0
         affordable = round(_BITS_OF_DIRECTIONS * self.rows * self.columns / (8 * (self.rows + self.columns)))
         return min(max(affordable, 1), MAX_RANK)
 
@@ -104,7 +107,7 @@ class Matrix(NamedTuple):
 
     def field_bytes(self, bits: int) -> Fields[int]:
         """Returns the size of each field, without the padding that aligns the next one."""
-        rows, columns, rank = self.rows, self.columns, self.rank
+        rows, columns, rank = self.rows, self.columns, self.rank(bits)
         return Fields(
             units=4 * rank,
             steps=2 * rows * -(-columns // BLOCK),

@@ -26,7 +26,7 @@ class CompressionState:
 
     Args:
         bits: The bits in which a gradient's values travel: 32, 16, 8, 4, 3 or 2. With "auto", the hook times the steps
-            and takes the most bits that do not slow them, and rank 0 prints its choice. 32 bits give DDP's own result.
+            and takes the most bits that do not slow them, and rank 0 prints its choice. 32 bits give DDP's result.
         process_group: The group that the DDP wrapper was given, if that is not the default one. It is not pickled, so
             set this attribute again after loading.
 

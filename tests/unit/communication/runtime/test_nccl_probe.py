@@ -39,7 +39,7 @@ def test_all_ranks_fall_back_if_nccl_fails_on_one(fault, note, caller, monkeypat
     class Nccl:
         Options = SimpleNamespace
 
-        def __init__(self, store, rank, size, options, device_id):
+        def __init__(self, store, rank, size, options):
             self.fault, self.aborted = fault if rank == 1 else "", threading.Event()
             self.abort = self.aborted.set
             created.append(self)

@@ -100,8 +100,8 @@ class Transfers:
         """
         if self._ranks_without_nccl:
             _announce_staging(self._ranks_without_nccl[0])
-        elif hvd.rank() == 0:
-            nccl.announce_fallback("host memory", self._nccl_problem())
+        elif hvd.rank() == 0 and (problem := self._nccl_problem()):
+            nccl.announce_fallback("host memory", problem)
         on_host = pinned_memory.empty(source.shape, source.dtype)
         departures = self._stream(source.device, "departures")
         with departures.after_queued_work():

@@ -51,7 +51,11 @@ class HostLink:
         self._turn_has_ended = threading.Condition()
 
     def transfer(self, device: torch.device, name: str, stage: Stage) -> None:
-        """Sends and receives a stage that all ranks of the host have, on the current stream. It blocks."""
+        """Sends and receives a stage that all ranks of the host have, on the current stream. It blocks.
+
+        Args:
+            device: this rank's GPU if all those ranks have their tensors on one, and otherwise the CPU.
+        """
         if device.type != "cuda" or not self._has_queued_on_nccl(device, name, stage):
             self._by_gloo(name, stage)
 
@@ -64,15 +68,22 @@ class HostLink:
         turn, is_left_to_script = self._agree_on_turn(f"{name} {stage.label}")
         with self._turn_has_ended:
             self._turn_has_ended.wait_for(lambda: self._next_turn == turn)
-            if not (is_left_to_script or self._has_tried_nccl):
-                self._has_tried_nccl = True
-                probe, create = nccl_among(self._place, len(self._ranks), self._store, device)
-                self._nccl = probe.open(create)
-            if uses_nccl := self._nccl is not None and not is_left_to_script:
+            try:
+                if is_left_to_script or self._nccl_on(device) is None:
+                    return False
                 transfer_by_nccl(self._nccl, self._ranks, stage)
-            self._next_turn += 1
-            self._turn_has_ended.notify_all()
-        return uses_nccl
+                return True
+            finally:
+                self._next_turn += 1
+                self._turn_has_ended.notify_all()
+
+    def _nccl_on(self, device: torch.device) -> Any:
+        """Returns the host's NCCL backend, or None if that does not work. The first call is collective."""
+        if not self._has_tried_nccl:
+            self._has_tried_nccl = True
+            probe, create = nccl_among(self._place, len(self._ranks), self._store, device)
+            self._nccl = probe.open(create)
+        return self._nccl
 
     def _agree_on_turn(self, name: str) -> list[int]:
         """Waits for all ranks. Returns the turn, and whether any rank's script has NCCL, which rules out ours."""

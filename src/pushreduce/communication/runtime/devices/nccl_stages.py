@@ -12,7 +12,10 @@ from pushreduce import torch_private
 from pushreduce.communication.interface.stages import Stage, Stages, next_stage
 
 _NUM_STREAMS = 2
-"""Averages take turns on so many streams, so that one is encoded while the other's messages are on the link."""
+"""Averages take turns on so many streams, so that one's first arithmetic runs while the other's messages travel.
+
+The calls of NCCL itself run one after the other.
+"""
 
 
 class NcclStages:
