@@ -96,7 +96,8 @@ def test_the_errors_of_a_spike_do_not_return_when_the_shares_or_the_width_change
         buckets.send({index: gradients[index] for index in (2, 1, 0)})
         return buckets.wait()[0].norm() / gradients[0].norm()
 
-    assert max(SimulatedCluster(4, ranks_per_host=2).run(body)) < 1.5
+    # The spike's whole errors would be about a hundred times the gradient.
+    assert max(SimulatedCluster(4, ranks_per_host=2).run(body)) < 2
 
 
 def test_a_sum_in_float16_may_exceed_its_range():

@@ -137,12 +137,12 @@ def _find_directions(
 
 def _find_scales(rest: torch.Tensor, codes: torch.Tensor) -> torch.Tensor:
     """Writes each column's mean magnitude relative to its blocks', and returns the blocks' sums of magnitudes."""
-    block_sums, column_sums = [], 0.0
+    block_sums, column_sums = [], rest.new_zeros(())
     for rows in _slabs(rest):
         magnitudes = _blocks(rest[rows].abs())
         block_sums.append(magnitudes.sum(2, keepdim=True))
-        column_sums += magnitudes.mul_(BLOCK / block_sums[-1].clamp(min=TINY)).sum(0)
-    means = torch.as_tensor(column_sums).view(-1)[: len(codes)] / len(rest)
+        column_sums = column_sums + magnitudes.mul_(BLOCK / block_sums[-1].clamp(min=TINY)).sum(0)
+    means = column_sums.view(-1)[: len(codes)] / len(rest)
     codes.copy_(((means.view(torch.int32) >> SCALE_SHIFT) - SCALE_BIAS).clamp_(1, 255).mul_(means > 0))
     return torch.cat(block_sums)
 
