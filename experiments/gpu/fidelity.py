@@ -80,9 +80,8 @@ def _new_model(seed: int) -> nn.Module:
     sizes = {"n_embd": _WIDTH, "n_layer": _LAYERS, "n_head": _WIDTH // 64, "n_positions": _LENGTH}
     plain = {"bos_token_id": 0, "eos_token_id": 0, "activation_function": "gelu"}
     with DEVICE:
-        return GPT2LMHeadModel(
-            GPT2Config(vocab_size=_WORDS, **sizes, **plain)
-        ).eval()  # It has no dropout then.
+        model = GPT2LMHeadModel(GPT2Config(vocab_size=_WORDS, **sizes, **plain))
+    return model.eval()  # It has no dropout then.
 
 
 def _loss(module: nn.Module, rows: torch.Tensor) -> torch.Tensor:

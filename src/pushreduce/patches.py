@@ -105,6 +105,7 @@ TARGETS = (
     # A script without MPI's variables must see one process. Under `run`, a process's index is not that of its GPU.
     "accelerate.state:PartialState._prepare_backend",
     "accelerate.state:PartialState.set_device",
+    # DDP must get a process's own GPU. Under `run --ddp`, a model that was evaluated first must still get a wrapper.
     "accelerate.accelerator:Accelerator.prepare_model",
     # These give `PushReduceCallback` its trainer, and refuse a trainer without it. `run` connects the script here.
     "transformers.trainer:Trainer.train",

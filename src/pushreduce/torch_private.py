@@ -145,9 +145,9 @@ def has_communication_hook(wrapper: Any) -> bool:
     return bool(wrapper._delay_all_reduce_params or wrapper._get_ddp_logging_data().get("comm_hook"))
 
 
-def has_registered(wrapper: Any, hook: Callable[..., Any]) -> bool:
-    """Returns whether the script has given such a wrapper this communication hook."""
-    return any(registered is hook for registered, _ in wrapper._comm_hooks)
+def states_of_hook(wrapper: Any, hook: Callable[..., Any]) -> list[Any]:
+    """Returns the states with which the script has given such a wrapper this communication hook."""
+    return [state for registered, state in wrapper._comm_hooks if registered is hook]
 
 
 def add_communication_hook(wrapper: Any, state: Any, hook: Callable[..., Any]) -> None:

@@ -8,7 +8,7 @@ from launch import launched, python, run_command
 from slow_cases import slow
 from test_documents import the_only
 from test_run import SCRIPTS, SECONDS
-from test_run_ddp import distance
+from test_run_ddp import TRAINER, distance
 
 from pushreduce import CompressionState, compress_gradients, compression_hook
 
@@ -145,6 +145,23 @@ def test_a_trainer_takes_the_hook(tmp_path, library):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("line", "remedy"),
+    [
+        ("trainer.evaluate(rows)", "eval_on_start=True"),
+        ("pushreduce.compress_gradients(trainer, 4)", "call compress_gradients once"),
+    ],
+)
+def test_a_trainer_that_would_train_without_its_state_is_refused(tmp_path, line, remedy):
+    lines = f"import pushreduce\npushreduce.compress_gradients(trainer)\n{line}\ntrainer.train()"
+    program = TRAINER.replace("trainer.train()", lines).replace('"out"', '"out", use_cpu=True')
+    (script := tmp_path / "train.py").write_text(program)
+    done = under_torchrun(tmp_path, 2, str(script))
+    assert done.exit_code != 0
+    assert remedy in done.output
+
+
+@pytest.mark.slow
 def test_the_manuals_script_trains_and_saves(tmp_path):
     (script := tmp_path / "train.py").write_text(the_only("hook"))
     done = under_torchrun(tmp_path, 2, str(script))
@@ -153,7 +170,7 @@ def test_the_manuals_script_trains_and_saves(tmp_path):
     CompressionState().load_state_dict(torch.load(tmp_path / "checkpoint.pt")["hook"])
 
 
-@pytest.mark.parametrize("bits", [1, 5, "4", "4bit", None, True])
+@pytest.mark.parametrize("bits", [1, 5, 4.0, "4", "4bit", None, True])
 def test_other_bits_are_refused(bits):
     with pytest.raises(ValueError, match='give "auto" or one of 32, 16, 8, 4, 3, 2'):
         CompressionState(bits)

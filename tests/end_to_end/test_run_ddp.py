@@ -191,12 +191,14 @@ def test_a_script_that_resumes_goes_on_without_a_lost_host(hosts, monkeypatch): 
 
 @pytest.mark.slow
 @pytest.mark.cold
-def test_a_trainer_comes_through_its_own_ddp_path(hosts, tmp_path):  # noqa: F811
+@pytest.mark.parametrize("before_training", ["", "trainer.evaluate(rows)\n"], ids=["plain", "evaluated"])
+def test_a_trainer_comes_through_its_own_ddp_path(hosts, tmp_path, before_training):  # noqa: F811
     (file := tmp_path / "trainer.py").write_text(TRAINER)
     script = str(file)
     command = launched(2, python(script), "torchrun")
     done = run_command(command, cwd=tmp_path, timeout_seconds=SECONDS, env={"ACCELERATE_USE_CPU": "true"})
     assert done.exit_code == 0, done.output
+    file.write_text(TRAINER.replace("trainer.train()", before_training + "trainer.train()"))
     finish(hosts.start_both("--ddp", *EXACT, script))
     own, expected = (load_file(each / "out/model.safetensors") for each in (hosts.disk(0), tmp_path))
     torch.testing.assert_close(own, expected, atol=1e-5, rtol=0)

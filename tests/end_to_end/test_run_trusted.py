@@ -27,8 +27,9 @@ AgentGroups.send = send
 """
 
 
-@pytest.mark.parametrize(("num_hosts", "megabytes"), [(1, 0), slow(2, 24)])
+@pytest.mark.parametrize(("num_hosts", "megabytes"), [(1, 24), slow(2, 72)])
 def test_no_average_passes_through_an_agent(hosts, tmp_path, num_hosts, megabytes):  # noqa: F811
+    """The 12 MB travel each way between a host's two ranks, and between the hosts."""
     (script := tmp_path / "averages.py").write_text(AVERAGES)
     words = ["--min-hosts", str(num_hosts), *[TRUSTED] * (num_hosts - 1), "--processes", "2", str(script)]
     output = finish([hosts.start(host, *words) for host in range(num_hosts)])[0]

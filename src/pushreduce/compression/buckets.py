@@ -317,10 +317,8 @@ class GradientBuckets:
         with_residuals = [
             each for each in self._built if isinstance(each, FactoredMessage | CompressedMessage)
         ]
-        for (
-            message,
-            is_in_place,
-        ) in messages.items():  # The work on one overlaps the transfer of the later ones.
+        # The work on one message overlaps the transfer of the later ones.
+        for message, is_in_place in messages.items():
             mean = message.finish(wait)
             if with_residuals:
                 sums.append(message.sum_of(mean))

@@ -87,9 +87,8 @@ def test_no_value_is_lost_when_the_buckets_and_the_format_change(num_ranks):
 
     balances = SimulatedCluster(num_ranks).run(body)
     for index in MATRICES:
-        assert (
-            sum(balance[index] for balance in balances).abs().max() < 1e-5
-        )  # The factored format has float32.
+        # The factored format has float32.
+        assert sum(balance[index] for balance in balances).abs().max() < 1e-5
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

@@ -130,9 +130,8 @@ class BucketAverager:
             if bucket.is_last():
                 self._has_last_bucket = True
                 self._link.count_round()
-            if (
-                backward_pass == -1
-            ):  # A rank that has run out of batches under `join()` sends zeros outside any pass.
+            # A rank that has run out of batches under `join()` sends zeros outside any pass.
+            if backward_pass == -1:
                 if bucket.is_last():
                     self._end_round(buffer.device, is_idle=True)
             elif torch_private.current_autograd_node() is None:

@@ -1,6 +1,7 @@
 """The communication hook that any DDP script can register, also under plain torchrun."""
 
 # DDP compares a hook's annotations with its own classes, so they must not become strings here.
+from numbers import Integral
 from typing import Any, Literal
 
 import torch
@@ -37,8 +38,9 @@ class CompressionState:
     def __init__(
         self, bits: int | Literal["auto"] = "auto", process_group: dist.ProcessGroup | None = None
     ) -> None:
-        if bits != "auto" and bits not in WIDTHS:
-            raise UsageError(f'bits is {bits!r}: give "auto" or one of {", ".join(map(str, WIDTHS))}')
+        if bits != "auto" and not (isinstance(bits, Integral) and bits in WIDTHS):
+            widths = ", ".join(map(str, WIDTHS))
+            raise UsageError(f'bits is {bits!r}: give "auto" or one of {widths} as an int')
         self._bits = bits
         self.process_group = process_group
         self._has_lost_group = False

@@ -63,7 +63,7 @@ class DefaultHooks:
             trained: The parameters that were trainable when the wrapper was built.
         """
         self.have_seen_wrapper = True
-        if process.size() == 1 or torch_private.has_registered(wrapper, compression_hook):
+        if process.size() == 1 or torch_private.states_of_hook(wrapper, compression_hook):
             return
         if obstacle := _obstacle_in(wrapper):
             promises.say_ddp_averages(obstacle)

@@ -31,6 +31,9 @@ def install() -> None:
     """Arranges for torch's functions to be replaced as soon as the script imports torch."""
     patches.after_import("torch", _Hooks(this_request()).install)
     patches.after_import("accelerate.state", _select_cpus_in_accelerate)
+    target = "accelerate.accelerator:Accelerator.prepare_model"
+    patch = partial(patches.install, target, _prepare_model, in_all_modules=False, layer="ddp")
+    patches.after_import("accelerate.accelerator", patch)
 
 
 class _Hooks:
@@ -150,6 +153,24 @@ def _new_training(request: RankRequest, checkpoints: Checkpoints) -> Training:
     from pushreduce.integrations.ddp.training import Training
 
     return Training(request, checkpoints)
+
+
+def _prepare_model(
+    original: Callable[..., Any],
+    accelerator: Any,
+    model: Any,
+    device_placement: bool | None = None,
+    evaluation_mode: bool = False,
+) -> Any:
+    """Prepares a model in Accelerate, and leaves one that is only evaluated to be prepared again for training.
+
+    Accelerate would otherwise never give it a DDP wrapper. After `evaluate()`, a trainer's ranks would train apart.
+    """
+    was_prepared = getattr(model, "_is_accelerate_prepared", False)
+    prepared = original(accelerator, model, device_placement, evaluation_mode)
+    if evaluation_mode and not was_prepared:
+        model._is_accelerate_prepared = False
+    return prepared
 
 
 def _select_cpus_in_accelerate() -> None:

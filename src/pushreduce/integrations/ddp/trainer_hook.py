@@ -66,12 +66,17 @@ def _register(state: CompressionState, model: Any) -> None:
     wrapper = next((each for each in model.modules() if isinstance(each, DistributedDataParallel)), None)
     if wrapper is not None:
         state.process_group = wrapper.process_group
-        if not torch_private.has_registered(wrapper, compression_hook):
+        if not (states := torch_private.states_of_hook(wrapper, compression_hook)):
             wrapper.register_comm_hook(state, compression_hook)
+        elif states != [state]:
+            raise UsageError(
+                "the trainer has been given compression_hook twice: call compress_gradients once"
+            )
         return
     is_ours = (launch.has_agent() or isinstance(dist.group.WORLD, GroupCalls)) and not launch.is_under_ddp()
     if dist.is_initialized() and dist.get_world_size() > 1 and not is_ours:
         raise UsageError(
-            f"compress_gradients needs DDP, but the trainer's model is a {type(model).__name__}: use the trainer's "
-            "DDP strategy instead of FSDP or DeepSpeed, or remove that call"
+            f"compress_gradients needs DDP, but the trainer has left its {type(model).__name__} without that wrapper: "
+            "use its DDP strategy instead of FSDP or DeepSpeed, and in Transformers replace an evaluate() before "
+            "train() with eval_on_start=True"
         )
