@@ -1,14 +1,11 @@
-"""Compressed averages on every backend: conservation, agreement between ranks, and damaged messages."""
-
-from contextlib import nullcontext
+"""Compressed averages on every backend: conservation, agreement between ranks, and the oracle's errors."""
 
 import pytest
 import torch
 
+from pushreduce.algorithms.oracles import compressed as oracle
 from pushreduce.communication.interface import compressed_average
-from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.deferred_mean import DeferredMean
-from pushreduce.communication.interface.errors import CorruptMessageError
 from pushreduce.compression.formats import format_named
 
 LARGEST_ERRORS = {"bfloat16": 0.005, "8bit": 0.02, "2bit:hadamard": 0.5, "1bit": 0.8, "topk:0.25": 0.65}
@@ -55,44 +52,31 @@ def test_a_deferred_mean_and_its_errors_equal_the_immediate_ones(ranks, name):
         errors = values_of(communicator.rank, 12_345)
         expected = torch.empty_like(errors)
         communicator.average_compressed_async(errors, "x", format_named(name), out=expected).wait()
-        for backend in (type(communicator), Communicator):  # A user's own backend inherits the second.
-            buffer = values_of(communicator.rank, 12_345)
-            mean = DeferredMean()
-            backend.average_deferred_async(communicator, buffer, "x", format_named(name), mean).wait()
-            assert torch.equal(buffer, errors)
-            mean.write()
-            assert torch.equal(buffer, expected)
+        buffer, mean = values_of(communicator.rank, 12_345), DeferredMean()
+        communicator.average_deferred_async(buffer, "x", format_named(name), mean).wait()
+        assert torch.equal(buffer, errors)
+        mean.write()
+        assert torch.equal(buffer, expected)
 
     ranks.run(body)
 
 
-@pytest.mark.parametrize(("name", "stage"), [("2bit", "encode"), ("2bit", "reduce"), ("topk:0.25", "reduce")])
-def test_a_damaged_message_is_an_error_on_every_rank_that_it_affects(ranks, name, stage, monkeypatch):
-    intact = getattr(compressed_average.Chunk, stage)
-
-    def damaged(chunk):
-        message = intact(chunk)
-        if chunk._average.rank == 1:
-            with torch.inference_mode():
-                (chunk.outgoing[0] if message is None else message)[5] ^= 16
-        return message
-
-    monkeypatch.setattr(compressed_average.Chunk, stage, damaged)
+@pytest.mark.parametrize("name", ["bfloat16", "2bit:hadamard", "3bit", "topk:0.25"])
+@pytest.mark.parametrize("num_elements", [5_000, 190_001])
+@pytest.mark.usefixtures("small_chunks")
+def test_batches_of_chunks_leave_each_error_where_the_oracle_does(ranks, name, num_elements, monkeypatch):
+    monkeypatch.setattr(compressed_average, "_NUM_BATCHES", 3)
+    monkeypatch.setattr(oracle, "_CHUNK_BYTES", compressed_average.CHUNK_BYTES)
 
     def body(communicator):
-        if communicator.size == 1:
+        if communicator.sums_within_hosts and communicator.hosts.count < communicator.size:
             return
-        values = values_of(communicator.rank, 5000)
-        handle = communicator.average_compressed_async(
-            values, name + stage, format_named(name), out=values.clone()
-        )
-        # Only the sender of the second stage cannot know.
-        is_affected = stage == "encode" or communicator.rank != 1
-        with (
-            pytest.raises(CorruptMessageError, match="has a wrong checksum") if is_affected else nullcontext()
-        ):
-            handle.wait()
-        communicator.barrier()
+        everyones = torch.stack([values_of(rank, num_elements) for rank in range(communicator.size)])
+        expected_mean, expected_errors = oracle.compressed_mean(everyones.numpy(), name)
+        errors, mean = everyones[communicator.rank].clone(), torch.empty_like(everyones[0])
+        communicator.average_compressed_async(errors, "x", format_named(name), out=mean).wait()
+        torch.testing.assert_close(mean.numpy(), expected_mean, rtol=0, atol=1e-6)
+        torch.testing.assert_close(errors.numpy(), expected_errors[communicator.rank], rtol=0, atol=1e-5)
 
     ranks.run(body)
 

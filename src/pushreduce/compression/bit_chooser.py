@@ -17,7 +17,7 @@ from typing import NamedTuple
 import torch
 
 from pushreduce.communication.interface.averaging import Averaging
-from pushreduce.communication.interface.communicator import Handle
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.communication.runtime.devices import gpu_memory
 from pushreduce.compression.bucket_messages import Wait
 from pushreduce.compression.link_probe import MAX_ELEMENTS, Link, gather_async, probe_link

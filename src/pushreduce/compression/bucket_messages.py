@@ -11,12 +11,13 @@ import torch
 
 from pushreduce import torch_private
 from pushreduce.communication.interface.averaging import Averaging
-from pushreduce.communication.interface.communicator import Handle, dtype_of_sum
+from pushreduce.communication.interface.communicator import dtype_of_sum
 from pushreduce.communication.interface.deferred_mean import DeferredMean
+from pushreduce.communication.interface.handles import CombinedHandle, Handle
 from pushreduce.communication.interface.host_average import HostAverage, PlainFormat
 from pushreduce.communication.interface.stages import Stages
 from pushreduce.communication.interface.wire_format import WireFormat
-from pushreduce.compression.compressors import CombinedHandle, Compressor
+from pushreduce.compression.compressors import Compressor
 from pushreduce.compression.error_feedback import Tensors, views_of
 from pushreduce.compression.factored.codec import FactoredFormat
 from pushreduce.compression.factored.layout import Matrix, spans_of

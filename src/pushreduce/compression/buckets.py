@@ -15,7 +15,7 @@ import torch
 
 from pushreduce import torch_private
 from pushreduce.communication.interface.averaging import Averaging
-from pushreduce.communication.interface.communicator import Handle
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.compression.bit_chooser import BitChooser
 from pushreduce.compression.bucket_messages import (
     CompressedMessage,

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 
 from pushreduce.communication.interface.averaging import Averaging
-from pushreduce.communication.interface.communicator import Handle
+from pushreduce.communication.interface.handles import CombinedHandle, Handle
 from pushreduce.compression.error_feedback import ErrorFeedback, Tensors, refuse_lost_residuals, views_of
 from pushreduce.compression.formats import format_named
 from pushreduce.compression.matrices import restore_factors
@@ -211,27 +211,3 @@ def load_states(compressors: Sequence[Compressor], state: Mapping[str, Any]) -> 
     for number, compressor in enumerate(compressors):
         bases = state["bases"][number] if number < len(state.get("bases", ())) else ()
         compressor.load_state_dict({"rests": residuals, "bases": bases})
-
-
-class CombinedHandle:
-    """A single handle for several all-reduces in flight.
-
-    Args:
-        complete: returns the result. `wait` calls it once, after it has waited for the handles in order.
-    """
-
-    def __init__(self, handles: Sequence[Handle], complete: Callable[[], torch.Tensor]) -> None:
-        self._handles = handles
-        self._complete = complete
-        self._result: torch.Tensor | None = None
-
-    def done(self) -> bool:
-        return all(handle.done() for handle in self._handles)
-
-    def wait(self) -> torch.Tensor:
-        if self._result is None:
-            with torch.no_grad():
-                for handle in self._handles:
-                    handle.wait()
-                self._result = self._complete()
-        return self._result

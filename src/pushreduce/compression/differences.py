@@ -14,9 +14,10 @@ from collections.abc import Collection, Sequence
 
 import torch
 
-from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.handles import CombinedHandle, Handle
 from pushreduce.communication.interface.host_copy import LateReads
-from pushreduce.compression.compressors import CombinedHandle, compressor_for
+from pushreduce.compression.compressors import compressor_for
 from pushreduce.compression.error_feedback import Tensors
 from pushreduce.compression.setting import Compression
 from pushreduce.compression.weight_decay import add_decay, remove_decay

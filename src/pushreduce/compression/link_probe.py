@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 
 from pushreduce.communication.interface.averaging import Averaging
-from pushreduce.communication.interface.communicator import Handle
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.compression.bucket_messages import Wait
 
 _FIRST_ELEMENTS = 1 << 12

@@ -16,6 +16,7 @@ import torch
 
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.compressed_average import CompressedAverage
+from pushreduce.communication.interface.stages import Hosts, run_alone
 from pushreduce.communication.runtime.devices.gpus import synchronise
 from pushreduce.communication.simulated.cluster.encoding import FLOAT32
 from pushreduce.communication.simulated.cluster.machine import PRODUCT_RANK, Machine
@@ -86,9 +87,9 @@ def measure_machine(
     }
     for codec, name in _FORMATS.items():
         residual, mean = others.view(-1)[: 2 * _NUM_ENCODED].chunk(2)
-        average = CompressedAverage(residual, name, format_named(name), mean, rank=0, size=1)
+        average = CompressedAverage(residual, format_named(name), mean, Hosts([0], 0))
         # Without new values, the residual would shrink to zeros and denormal numbers, which have other speeds.
-        coding = timed(average.run_alone, prepare=partial(residual.copy_, values))
+        coding = timed(partial(_run_alone, average), prepare=partial(residual.copy_, values))
         figures[f"{codec}_seconds_per_byte"] = coding / values.nbytes
     figures["background_share"] = _background_share(communicator, compute, seconds)
     figures["network_seconds_per_byte"] = _network_seconds_per_byte(
@@ -96,6 +97,11 @@ def measure_machine(
     )
     of_ranks = communicator.allgather(figures)
     return Machine(**{name: statistics.median(of_rank[name] for of_rank in of_ranks) for name in figures})
+
+
+def _run_alone(average: CompressedAverage) -> None:
+    for lane in average.lanes(average.write_mean):
+        run_alone(lane, average.device)
 
 
 def _background_share(communicator: Communicator, compute: Callable[[], None], seconds: float) -> float:

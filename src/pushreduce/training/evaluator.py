@@ -19,7 +19,8 @@ from pushreduce.algorithms.base.consensus_buffers import SharedBuffers
 from pushreduce.algorithms.base.differing import checksums_of, is_plain
 from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.algorithms.base.waiting import Wait, Waits
-from pushreduce.communication.interface.communicator import Communicator, Handle, Observer
+from pushreduce.communication.interface.communicator import Communicator, Observer
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.training.evaluate import (
     EvaluationStoppedError,
     estimate_batch_norm,

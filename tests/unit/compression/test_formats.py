@@ -1,4 +1,4 @@
-"""The wire formats against plain NumPy definitions, and the checksum of their messages."""
+"""The wire formats against plain NumPy definitions."""
 
 from types import SimpleNamespace
 
@@ -8,7 +8,6 @@ import torch
 
 from pushreduce.algorithms.oracles.compressed import decoded
 from pushreduce.communication.interface import wire_format
-from pushreduce.communication.interface.compressed_average import checksum
 from pushreduce.compression.formats import format_named, quantised
 
 QUANTISED = [f"{bits}bit{rotation}" for bits in (8, 4, 3, 2, 1) for rotation in ("", ":hadamard")]
@@ -157,20 +156,3 @@ def test_a_value_that_is_not_finite_arrives_as_one(name, bad):
 def test_an_unknown_format_is_refused(name):
     with pytest.raises(ValueError, match=r"format|fraction|float"):
         format_named(name)
-
-
-def test_the_checksum_detects_flipped_bits_swapped_words_and_a_lost_end():
-    generator = np.random.default_rng(0)
-    data = generator.integers(256, size=9000, dtype=np.uint8)
-    changed = [np.concatenate([data[:-4], np.zeros(4, np.uint8)]), np.roll(data, 4096)]
-    for num_flips in [1, 2, 3] * 100:
-        copy = data.copy()
-        copy[generator.choice(9000, num_flips, replace=False)] ^= 1 << int(generator.integers(8))
-        changed.append(copy)
-    for pair in generator.choice(2250, (100, 2), replace=False):
-        words = data.copy().view(np.int32)
-        words[pair] = words[pair[::-1]]
-        changed.append(words.view(np.uint8))
-    intact = checksum(torch.from_numpy(data))
-    assert checksum(torch.from_numpy(data.copy())) == intact
-    assert all(checksum(torch.from_numpy(each)) != intact for each in changed)

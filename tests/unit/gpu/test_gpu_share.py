@@ -45,8 +45,8 @@ CASES = [
 ]
 PIECES = (
     "algorithms.streaming.whitening._BATCH_ELEMENTS",
-    "communication.interface.chunk_batches._MIN_ELEMENTS",
-    "communication.interface.chunk_batches._MAX_ELEMENTS",
+    "communication.interface.compressed_average.BYTES_IN_FLIGHT",
+    "communication.interface.compressed_average._MAX_BATCH_ELEMENTS",
     "communication.interface.compressed_average._MAX_CHUNK_ELEMENTS",
     "communication.interface.flat._PIECE_ELEMENTS",
     "communication.interface.staging._MIN_ELEMENTS",

@@ -15,7 +15,8 @@ import numpy as np
 import torch
 
 from pushreduce.algorithms.base.early_average import Gathered
-from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.handles import Handle
 
 _NUM_COUNTS = 5
 SOME_LEFT_STEP = "only some ranks skipped a step after backward(), or ran a further backward pass"

@@ -14,7 +14,7 @@ from pushreduce import torch_private
 from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
 from pushreduce.algorithms.base.progress import Stats
 from pushreduce.algorithms.components.averaged_gradients import dense_gradient
-from pushreduce.communication.interface.communicator import Handle
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.compression.buckets import GradientBuckets
 
 _MAX_CHANGED_ROUNDS = 2

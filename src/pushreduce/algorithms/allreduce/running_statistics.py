@@ -15,7 +15,8 @@ from torch import nn
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.rank_local import rank_local_tensors
-from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.handles import Handle
 
 
 class RunningStatistics:

@@ -21,8 +21,9 @@ from pushreduce.algorithms.base.progress import DeviceTimer, Progress, Stats, Ti
 from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.algorithms.base.trainable_set import TrainableSet
 from pushreduce.algorithms.base.waiting import Waits, until
-from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.flat import FlatParameters
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.communication.interface.host_copy import LateReads
 from pushreduce.communication.interface.remedies import remedy
 from pushreduce.settings.format_version import Content, Migrations, check_format, migrate, with_format

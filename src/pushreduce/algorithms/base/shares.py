@@ -26,7 +26,7 @@ from torch import nn
 from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.progress import Timed
-from pushreduce.communication.interface.communicator import Handle
+from pushreduce.communication.interface.handles import Handle
 
 _MEMORY = 0.5
 """The weight that the earlier times keep at each all-gather."""

@@ -19,7 +19,7 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.local_update import rate_of
 from pushreduce.algorithms.components.control_counters import CountedMessage
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
-from pushreduce.communication.interface.communicator import Handle
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.compression.error_feedback import views_of
 
 

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 
 import torch
 
-from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.compression.compressors import CombinedHandle
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.handles import CombinedHandle, Handle
 from pushreduce.compression.differences import CompressedWeights
 
 _BASE = 4096

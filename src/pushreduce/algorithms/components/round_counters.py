@@ -17,7 +17,8 @@ from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.progress import Progress
 from pushreduce.algorithms.base.waiting import PollSchedule, Wait, Waits
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
-from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.handles import Handle
 
 _SAMPLES, _FINISHING, _STOP_WANTED, _LEARNING_RATE, _ROUNDS_BEGUN = range(5)
 

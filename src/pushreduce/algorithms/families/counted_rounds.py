@@ -19,7 +19,8 @@ from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.control_counters import ControlCounters, check_num_ranks
 from pushreduce.algorithms.components.drain_check import DrainCheck
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
-from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.handles import Handle
 
 
 @dataclass(frozen=True)

@@ -20,8 +20,9 @@ from pushreduce.algorithms.base.local_update import trained_by
 from pushreduce.algorithms.components.control_counters import ControlCounters, CountedMessage
 from pushreduce.algorithms.families.counted_rounds import CountedRounds, InFlight
 from pushreduce.algorithms.families.fragments import Fragment, MessageMemory, decaying_in, layout_of
-from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.compression.compressors import CombinedHandle, Compressor, load_states, states_of
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.handles import CombinedHandle, Handle
+from pushreduce.compression.compressors import Compressor, load_states, states_of
 from pushreduce.compression.differences import CompressedWeights
 from pushreduce.compression.setting import Compression, compression_named
 

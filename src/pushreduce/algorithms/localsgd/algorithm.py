@@ -46,8 +46,9 @@ from pushreduce.algorithms.localsgd.isotropic import make_isotropic
 from pushreduce.algorithms.localsgd.outer_step import OuterStep, are_still
 from pushreduce.algorithms.localsgd.replicas import agree_on_weights, is_at
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
-from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.flat import in_cpu_pieces
+from pushreduce.communication.interface.handles import Handle
 
 
 class LocalSGD(WeightAveraging, Blocks):

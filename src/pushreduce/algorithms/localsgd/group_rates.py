@@ -12,7 +12,8 @@ from collections.abc import Sequence
 import torch
 
 from pushreduce.algorithms.base.local_update import rate_of
-from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.handles import Handle
 
 
 class GroupRates:

@@ -35,7 +35,7 @@ from pushreduce.algorithms.pipesgd.delay_compensation import Damping, LookAhead
 from pushreduce.algorithms.pipesgd.forecast_payload import ForecastPayload
 from pushreduce.algorithms.pipesgd.payloads import ElementwisePayload, LowRankPayload, merged_residuals
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
-from pushreduce.communication.interface.communicator import Handle
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.compression.error_feedback import refuse_lost_residuals
 from pushreduce.compression.matrices import matrix_positions, restore_factors
 from pushreduce.compression.projection import Projection

@@ -20,11 +20,10 @@ import torch
 from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.components.averaged_gradients import Contributions, own_gradients
-from pushreduce.communication.interface.communicator import Handle
 from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.flat import in_cpu_pieces
+from pushreduce.communication.interface.handles import CombinedHandle, Handle
 from pushreduce.communication.interface.staging import Staging
-from pushreduce.compression.compressors import CombinedHandle
 from pushreduce.compression.error_feedback import ErrorFeedback, views_of
 from pushreduce.compression.formats import format_named
 from pushreduce.compression.setting import Compression

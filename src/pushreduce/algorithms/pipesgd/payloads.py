@@ -14,8 +14,8 @@ import torch
 
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.components.averaged_gradients import Contributions, own_gradients
-from pushreduce.communication.interface.communicator import Handle
-from pushreduce.compression.compressors import CombinedHandle, compressor_for
+from pushreduce.communication.interface.handles import CombinedHandle, Handle
+from pushreduce.compression.compressors import compressor_for
 from pushreduce.compression.matrices import as_gradient_of
 from pushreduce.compression.projection import Projection
 from pushreduce.compression.setting import Compression

@@ -41,7 +41,7 @@ from pushreduce.algorithms.components.averaged_gradients import Contributions, d
 from pushreduce.algorithms.components.control_counters import ControlCounters, CountedMessage
 from pushreduce.algorithms.families.gradient_averaging import GradientAveraging
 from pushreduce.algorithms.powersgd.settings import PowerSGDSettings
-from pushreduce.communication.interface.communicator import Handle
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.compression.error_feedback import refuse_lost_residuals
 from pushreduce.compression.matrices import as_gradient_of, matrix_positions
 from pushreduce.compression.power_iteration import PowerIteration

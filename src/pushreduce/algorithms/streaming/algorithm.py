@@ -46,12 +46,11 @@ from pushreduce.algorithms.base.local_update import trained_by
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.fragment import Fragment, Gain, Offer
 from pushreduce.algorithms.streaming.scaling import StepRules
-from pushreduce.communication.interface.communicator import Handle
 from pushreduce.communication.interface.flat import in_cpu_pieces
+from pushreduce.communication.interface.handles import CombinedHandle, Handle
 from pushreduce.communication.interface.host_copy import HostCopy, LateReads
 from pushreduce.communication.interface.staging import Mark, Staging
 from pushreduce.communication.interface.wire_format import WireFormat
-from pushreduce.compression.compressors import CombinedHandle
 from pushreduce.compression.formats import format_named
 
 _POLL_SECONDS = 1e-3

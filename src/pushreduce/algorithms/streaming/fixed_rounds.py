@@ -26,8 +26,8 @@ from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.algorithm import Round, StreamingLocalSGD
 from pushreduce.algorithms.streaming.fragment import Fragment, Gain
 from pushreduce.algorithms.streaming.own_pace import OwnPace
-from pushreduce.communication.interface.communicator import Communicator, Handle
-from pushreduce.compression.compressors import CombinedHandle
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.handles import CombinedHandle, Handle
 
 
 class FixedRounds(Blocks):

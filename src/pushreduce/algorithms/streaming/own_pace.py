@@ -21,7 +21,8 @@ from pushreduce.algorithms.base.batch_queue import Claimant
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.algorithm import gain_of
 from pushreduce.algorithms.streaming.fragment import Gain
-from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.interface.handles import Handle
 
 _NUM_TIMED_STEPS = 5
 _NEARLY_EQUAL, _PATIENT_SHARE = 1.1, 0.05

@@ -13,34 +13,20 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, NoReturn, Protocol
+from typing import Any, NoReturn
 
 import torch
 
-from pushreduce.communication.interface.clock import Clock
-from pushreduce.communication.interface.deferred_mean import DeferredMean
+from pushreduce.communication.interface.averaging import Averaging
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.side_channel import ByteChannel, SideChannel
 from pushreduce.communication.interface.stages import Hosts, Stages
 from pushreduce.communication.interface.topology import Topology
-from pushreduce.communication.interface.wire_format import WireFormat
 
 _BESIDE_TRAINING = ("auto.", "consensus.buffers", "consensus.weights", "observer.")
 """How the names of the averages begin that measure the link, or serve an evaluation or a checkpoint."""
-
-
-class Handle(Protocol):
-    """An asynchronous all-reduce in flight. A rank can have at most one outstanding handle per name."""
-
-    def done(self) -> bool:
-        """Returns whether `wait` would return at once. In virtual time it lets other ranks run. Do not spin on it."""
-
-    def wait(self) -> torch.Tensor:
-        """Blocks until the mean over all ranks is ready, and returns it with the buffer's shape and dtype.
-
-        Further calls return the same tensor at no cost.
-        """
 
 
 Work = Iterator[Callable[[], bool]]
@@ -181,21 +167,18 @@ class HostSplit:
     """The index of each rank's host. Hosts are numbered in the order of their first ranks."""
 
 
-class Communicator(ABC):
+class Communicator(Averaging):
     """A rank's connection to all other ranks.
 
     All ranks must call `broadcast`, `allgather`, `barrier` and the other collectives in the same order. Averages are
     the exception: they are matched by name, so ranks may start them in any order.
     """
 
-    rank: int
-    size: int
     local_rank: int
     """The rank among the processes of this host."""
     local_size: int
     host_label: str = ""
     """The name of this rank's host in messages, if a launcher knows it by another than its host name."""
-    clock: Clock
     is_real: bool = False
     """Whether the rank is a process of its own, which runs in real time and uses the machine's network."""
     can_wait_in_backward: bool = True
@@ -203,8 +186,6 @@ class Communicator(ABC):
     can_mix_devices = False
     mixes_devices = False
     """All ranks set it if only some compute on GPUs. Those then post their operations from host memory."""
-    sums_within_hosts: bool = False
-    """Whether an average sends one message per host, although some hosts have several ranks."""
     has_locked_vectors: bool = True
     """Whether the backend supports `open_vectors`."""
     can_split_by_host: bool = True
@@ -215,74 +196,24 @@ class Communicator(ABC):
     """
     _untaken_bytes = 0
 
-    @abstractmethod
-    def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
-        """Starts averaging `buffer` over all ranks and returns immediately.
-
-        `buffer` must not change until the handle is done. The mean is written to `out`, which must have the same shape,
-        dtype and device. `out=buffer` averages in place. If `out` is None, a new tensor is allocated.
-        """
-
     def average(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> torch.Tensor:
         """Returns the mean of `buffer` over all ranks. This is the blocking form of `average_async`."""
         return self.average_async(buffer, name, out=out).wait()
 
-    def average_compressed_async(
-        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
-    ) -> Handle:
-        """Starts averaging `buffer` over all ranks in a lossy format, and returns immediately.
-
-        All ranks get the same mean, and the errors are left in the buffers. Once all ranks are done,
-        sum(buffers before) = size x mean + sum(buffers after), to the precision of `buffer`. Each rank keeps the error
-        of the values that it sent. For each element, one rank keeps `size` times the error of encoding the mean
-        instead. The format's `error_blocks` may limit that to some blocks. If the backend sums within each host first,
-        only one rank of a host sends and keeps errors. The handle's `wait` raises CorruptMessageError if a message was
-        damaged.
-
-        Args:
-            buffer: a float32 or float64 tensor [num_elements]. Do not read or change it until the handle is done.
-                If it and `out` are in pinned memory, the current GPU encodes it after the current stream's work.
-            out: the memory for the mean [num_elements], which must not overlap with `buffer`. It has the dtype of
-                `buffer`, a wider one, or that of a 16-bit format.
-        """
-        raise ValueError(
-            f"{type(self).__name__} cannot average in {wire_format.name}: implement average_compressed_async, "
-            "or do not use compression"
-        )
-
-    def average_deferred_async(
-        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, mean: DeferredMean
-    ) -> Handle:
-        """Works like `average_compressed_async`, but needs no second vector. Ignore what the handle returns.
-
-        Once the handle has been waited for, `buffer` holds the errors, and `mean.write()` replaces them with the mean.
-        A backend saves that memory only if it overrides this method.
-        """
-        out = torch.empty_like(buffer)
-        mean.add(lambda: buffer.copy_(out))
-        return self.average_compressed_async(buffer, name, wire_format, out=out)
-
     @cached_property
     def hosts(self) -> Hosts:
-        """This rank's place among the hosts, for `run_stages_async`. Its first use may be collective."""
         return Hosts(range(self.size), self.rank)
 
     def run_stages_async(self, values: torch.Tensor, name: str, stages: Stages) -> Handle:
-        """Starts an average that consists of stages, after the work on the current stream, and returns immediately.
-
-        Args:
-            values: the vector that the stages work on, and that the handle returns. Do not use it until then.
-            stages: they run on any thread and stream, and need `hosts` to have been used.
-        """
         raise ValueError(
-            f"{type(self).__name__} cannot send compressed gradients: implement run_stages_async, or do not use "
+            f"{type(self).__name__} cannot send compressed values: implement run_stages_async, or do not use "
             "compression"
         )
 
-    def _counting(self, stages: Stages) -> Stages:
+    def _counting(self, name: str, stages: Stages) -> Stages:
         """Passes on the stages of an average, and counts the bytes that this rank sends to other hosts."""
         for stage in stages:
-            if not self.hosts.is_within_host(stage):
+            if not (stage.is_within_host or name.startswith(_BESIDE_TRAINING)):
                 self.count_bytes(sum(tensor.nbytes for tensor in stage.sends.values()))
             yield stage
             del stage  # The arithmetic may free its tensors.
@@ -297,16 +228,11 @@ class Communicator(ABC):
         """Counts bytes that travel between ranks. A backend passes it to its mailboxes and locked vectors."""
         self._untaken_bytes += num_bytes
 
-    def _count_average(self, buffer: torch.Tensor, name: str, wire_format: WireFormat | None = None) -> None:
-        """Counts a rank's part of a ring all-reduce, or of an all-gather. A backend calls it once for each average."""
-        if name.startswith(_BESIDE_TRAINING):
-            return
-        if wire_format is None:
+    def _count_average(self, buffer: torch.Tensor, name: str) -> None:
+        """Counts a rank's part of a ring all-reduce. A backend calls it once for each exact average."""
+        if not name.startswith(_BESIDE_TRAINING):
             payload = buffer.numel() * dtype_of_sum(buffer.dtype).itemsize
-        else:
-            payload = wire_format.num_bytes(buffer.numel())
-        share_per_peer = 1 if wire_format is not None and wire_format.is_gathered else 2 / self.size
-        self.count_bytes(round((self.size - 1) * share_per_peer * payload))
+            self.count_bytes(round((self.size - 1) * 2 / self.size * payload))
 
     @abstractmethod
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:

@@ -86,7 +86,7 @@ class HostAverage:
             yield from self._exchange_parts(total, residual[share], own)
         del total
         if len(hosts.local) > 1:
-            yield Stage("gather", hosts.local, dict.fromkeys(self._without_self(hosts.local), own), of_others)
+            yield hosts.within("gather", dict.fromkeys(hosts.others(hosts.local), own), of_others)
 
     def _reduce_scatter(
         self, own: torch.Tensor, of_others: dict[int, torch.Tensor]
@@ -96,10 +96,10 @@ class HostAverage:
         total = own
         # With more ranks than shares they take turns, so that an owner never holds more than one further vector.
         for turn, senders in enumerate(batched(hosts.local, hosts.num_shares, strict=False)):
-            others = self._without_self(senders)
+            others = hosts.others(senders)
             received = own.new_empty(len(others), len(own))
             sends = of_others if hosts.rank in senders else {}
-            yield Stage(f"scatter {turn}", hosts.local, sends, dict(zip(others, received, strict=True)))
+            yield hosts.within(f"scatter {turn}", sends, dict(zip(others, received, strict=True)))
             total = received.sum(0, dtype=torch.promote_types(own.dtype, torch.float32)).add_(total)
         return total
 
@@ -107,12 +107,12 @@ class HostAverage:
         hosts = self._hosts
         messages = total.new_empty((hosts.count, self._whole.num_bytes), dtype=torch.uint8)
         self._whole.encode(total, residual, messages[hosts.index])
-        yield self._all_gather(messages.unbind())
+        yield hosts.all_gather("sums", messages.unbind())
         self._whole.decode(messages, 1 / hosts.num_ranks, mean)
 
     def _exchange_parts(self, total: torch.Tensor, residual: torch.Tensor, mean: torch.Tensor) -> Stages:
         hosts, part = self._hosts, self._own_part
-        others = self._without_self(hosts.peers)
+        others = hosts.others(hosts.peers)
         sent = total.new_empty(self._others.num_bytes, dtype=torch.uint8)
         self._others.encode(total, residual, sent)
         sizes = [size for index, size in enumerate(self._part_bytes) if index != hosts.index]
@@ -125,16 +125,8 @@ class HostAverage:
         by_host = message.split(self._part_bytes)
         self._own.encode(summed.add_(total[part]), residual[part], by_host[hosts.index])
         del summed
-        yield self._all_gather(by_host)
+        yield hosts.all_gather("sums", by_host)
         self._whole.decode(message[None], 1 / hosts.num_ranks, mean)
-
-    def _all_gather(self, by_host: Sequence[torch.Tensor]) -> Stage:
-        receives = dict(zip(self._hosts.peers, by_host, strict=True))
-        own = receives.pop(self._hosts.rank)
-        return Stage("sums", self._hosts.peers, dict.fromkeys(receives, own), receives)
-
-    def _without_self(self, ranks: Sequence[int]) -> list[int]:
-        return [rank for rank in ranks if rank != self._hosts.rank]
 
 
 class PlainFormat:

@@ -17,11 +17,13 @@ class Stage(NamedTuple):
     label: str
     """Tells the stages of one average apart."""
     members: tuple[int, ...]
-    """The ranks that yield this stage. They are on one host, or each is on another."""
+    """The ranks that yield this stage."""
     sends: Mapping[int, torch.Tensor]
     """A contiguous tensor for some of the other members, by rank."""
     receives: Mapping[int, torch.Tensor]
     """The memory for what some of the other members send, which must have exactly that size."""
+    is_within_host: bool = False
+    """Whether the members are the ranks of one host, which use their own link."""
 
 
 type Stages = Iterator[Stage]
@@ -47,6 +49,12 @@ def next_stage(stages: Stages, device: torch.device) -> Stage | None:
         sends={rank: tensor for rank, tensor in stage.sends.items() if tensor.numel()},
         receives={rank: tensor for rank, tensor in stage.receives.items() if tensor.numel()},
     )
+
+
+def run_alone(stages: Stages, device: torch.device) -> None:
+    """Runs the stages of a rank without others, which has nothing to send."""
+    while next_stage(stages, device) is not None:
+        pass
 
 
 class Hosts:
@@ -78,5 +86,18 @@ class Hosts:
         self.peers = () if self.share is None else tuple(ranks[place] for ranks in by_host.values())
         """The owner of that share on each host, including this rank."""
 
-    def is_within_host(self, stage: Stage) -> bool:
-        return stage.members == self.local
+    def others(self, ranks: Sequence[int]) -> list[int]:
+        """Returns some ranks without this one."""
+        return [rank for rank in ranks if rank != self.rank]
+
+    def within(
+        self, label: str, sends: Mapping[int, torch.Tensor], receives: Mapping[int, torch.Tensor]
+    ) -> Stage:
+        """Returns a stage among the ranks of this host."""
+        return Stage(label, self.local, sends, receives, is_within_host=True)
+
+    def all_gather(self, label: str, by_host: Sequence[torch.Tensor]) -> Stage:
+        """Returns the stage in which this rank sends its host's tensor to its peers, and receives theirs."""
+        receives = dict(zip(self.peers, by_host, strict=True))
+        own = receives.pop(self.rank)
+        return Stage(label, self.peers, dict.fromkeys(receives, own), receives)

@@ -24,20 +24,15 @@ class WireFormat(ABC):
     """A lossy encoding of float32 or float64 values as bytes. It has no state, and works on any device.
 
     A value that is not finite is decoded as one that is not finite, possibly together with the rest of its block.
+    A payload holds one block after the other, so it can be cut between blocks.
     """
 
     name: str
     """The value of the `compression` setting that selects this format."""
     block_elements: int = 1
     """The number of values that are encoded together. A shorter block at the end is padded with zeros."""
-    code_bytes: int | None = None
-    """If it is set, a payload holds this many bytes of each block, followed by the remaining bytes of each block. A GPU
-    can then encode many messages in one call.
-    """
-    is_gathered: bool = False
-    """Whether every rank sends all its values to all others, so that the mean is not encoded again."""
     is_sparse: bool = False
-    """Whether most values are left out. Such messages are gathered, because their mean is denser than each."""
+    """Whether most values are left out. Every rank then sends all to all, because their mean is denser than each."""
     counts_senders: bool = False
     """Whether a sparse format divides each sum by the number of ranks that sent that value, instead of by all."""
     error_blocks: np.ndarray | None = None
@@ -67,7 +62,7 @@ class WireFormat(ABC):
 
     @abstractmethod
     def encode(self, values: torch.Tensor, payload: torch.Tensor) -> None:
-        """Writes `values` [num_elements] to `payload`, a uint8 tensor [num_bytes] that is aligned to 8 bytes."""
+        """Writes `values` [num_elements] to `payload`, a uint8 tensor [num_bytes] that is aligned to its values."""
 
     @abstractmethod
     def decode(self, payload: torch.Tensor, out: torch.Tensor, *, alpha: float | None = None) -> None:
@@ -83,7 +78,6 @@ class HalfPrecision(WireFormat):
     def __init__(self, dtype: torch.dtype) -> None:
         self.dtype = dtype
         self.name = str(dtype).removeprefix("torch.")
-        self.code_bytes = dtype.itemsize
 
     def num_bytes(self, num_elements: int) -> int:
         return self.dtype.itemsize * num_elements

@@ -22,16 +22,16 @@ from horovod.common.exceptions import HorovodInternalError
 from horovod.torch.mpi_ops import _allreduce_async, _broadcast_async
 
 from pushreduce.communication.interface.averages import RING_THRESHOLD_BYTES, SEGMENT_BYTES
-from pushreduce.communication.interface.communicator import Handle, HostSplit, dtype_of_sum
-from pushreduce.communication.interface.compressed_average import CompressedAverage
+from pushreduce.communication.interface.communicator import HostSplit, dtype_of_sum
 from pushreduce.communication.interface.errors import RankEndedError, TimeLimitError
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.communication.interface.locked_vectors import LockedVectors
 from pushreduce.communication.interface.mailbox import Mailbox
-from pushreduce.communication.interface.stages import Hosts, Stage, Stages
+from pushreduce.communication.interface.stages import Hosts, Stage, Stages, run_alone
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.mpi.channels import MPIByteChannel, MPISideChannel
 from pushreduce.communication.mpi.collectives import horovod_thread, host_leaders
-from pushreduce.communication.mpi.collectives.compressed_averages import CompressedAverages, NamedMessages
+from pushreduce.communication.mpi.collectives.named_messages import NamedMessages
 from pushreduce.communication.mpi.collectives.transfers import Transfers, raise_first_error
 from pushreduce.communication.mpi.library import MPI
 from pushreduce.communication.mpi.rma import one_sided
@@ -73,7 +73,7 @@ class HorovodMPI(RealCommunicator):
         super().__init__(self._ranks.rank, self._ranks.size)
         self.can_split_by_host = host_leaders.process_set is not None
         builds = _allgather(self._ranks, (hvd.rank(), hvd.nccl_built()))
-        self._messages = NamedMessages(MPIByteChannel(self._ranks))
+        self._messages = NamedMessages(MPIByteChannel(self._ranks), self.rank)
         without_nccl = [rank for rank, has_nccl in builds if not has_nccl]
         mixed = "" if without_nccl else nccl.mixed_versions(_allgather(self._ranks, nccl.version()))
         self._transfers = Transfers(
@@ -83,7 +83,7 @@ class HorovodMPI(RealCommunicator):
         self._beside_nccl: set[str] = set()
         """The averages in flight that use NCCL within the hosts. Horovod's own NCCL could deadlock with that."""
         self._long_pause = long_pause_seconds(this_launch(), num_cores())
-        self._compressed = CompressedAverages(self._transfers, self._messages)
+        self._host_link: HostLink | None = None
         shutdown.before_shut_down(horovod_thread.close, first=True)
 
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
@@ -101,23 +101,6 @@ class HorovodMPI(RealCommunicator):
             name, self._average_segment, _segments(_linear(source), _linear(work)), work, result
         )
 
-    def _start_compressed(self, average: CompressedAverage) -> Handle:
-        name = average.name
-        if self.size == 1:
-            return SingleRankHandle(average.run_alone())
-        self._claim(name)
-        self._count_average(average.buffer, name, average.wire_format)
-        lanes = self._compressed.start(average)
-
-        def take() -> torch.Tensor:
-            raise_first_error(lanes)
-            if average.error is not None:
-                raise average.error
-            return average.out
-
-        is_done = self._with_time_limit(lambda: self._transfers.are_done(lanes) or average.error is not None)
-        return HorovodHandle(self, name, is_done, take)
-
     @cached_property
     def hosts(self) -> Hosts:
         in_host = cast(MPI.Intracomm, self._ranks.Split_type(MPI.COMM_TYPE_SHARED, key=self.rank))
@@ -130,22 +113,26 @@ class HorovodMPI(RealCommunicator):
 
     def run_stages_async(self, values: torch.Tensor, name: str, stages: Stages) -> Handle:
         def transfer(name: str, stage: Stage) -> None:
-            if self.hosts.is_within_host(stage):
+            if stage.is_within_host:
+                assert self._host_link is not None
                 self._host_link.transfer(values.device, name, stage)
             else:
-                self._compressed.transfer(name, stage)
+                self._messages.transfer(self._transfers, name, stage)
 
         def take() -> torch.Tensor:
             self._beside_nccl.discard(name)
             outcome.result()
             return values
 
+        if self.size == 1:
+            run_alone(stages, values.device)
+            return SingleRankHandle(values)
         self._claim(name)
-        if self.hosts.count < self.size:
+        if self._host_link is not None:
             self._beside_nccl.add(name)
         self._transfers.helper()
         computed = sleeping_event(values.device)
-        outcome = run_in_threads(name, self._counting(stages), values.device, transfer, computed)
+        outcome = run_in_threads(name, self._counting(name, stages), values.device, transfer, computed)
         is_done = self._with_time_limit(lambda: self._transfers.are_done([]) and outcome.done())
         return HorovodHandle(self, name, is_done, take)
 

@@ -8,7 +8,8 @@ from typing import Any
 
 import torch
 
-from pushreduce.communication.interface.communicator import Communicator, Handle, Observer, Work
+from pushreduce.communication.interface.communicator import Communicator, Observer, Work
+from pushreduce.communication.interface.handles import Handle
 
 
 class RealObserver(Observer):

@@ -140,8 +140,9 @@ def in_host_memory(stage: Stage) -> Iterator[Stage]:
     yield stage._replace(
         sends={rank: copies[each.data_ptr()] for rank, each in sends.items()}, receives=arrivals
     )
-    for rank, tensor in receives.items():
-        tensor.copy_(arrivals[rank], non_blocking=True)
+    with torch.inference_mode():  # Only this mode may write to tensors that were created in it.
+        for rank, tensor in receives.items():
+            tensor.copy_(arrivals[rank], non_blocking=True)
 
 
 def _pinned_like(tensor: torch.Tensor) -> torch.Tensor:

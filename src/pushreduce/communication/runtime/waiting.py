@@ -12,7 +12,6 @@ import torch
 
 from pushreduce.communication.interface.clock import WallClock
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.communication.interface.compressed_average import CompressedAveraging
 from pushreduce.communication.interface.errors import RankEndedError, TimeLimitError
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.observer import RealObserver
@@ -46,7 +45,7 @@ class SingleRankHandle:
         return self._mean
 
 
-class RealCommunicator(CompressedAveraging, Communicator):
+class RealCommunicator(Communicator):
     """What the communicators of both real backends share: the clock, the names in flight, and the end of the job."""
 
     is_real = True

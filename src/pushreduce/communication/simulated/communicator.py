@@ -24,12 +24,10 @@ from pushreduce.communication.interface.communicator import (
     HostSplit,
     dtype_of_sum,
 )
-from pushreduce.communication.interface.compressed_average import CompressedAverage, CompressedAveraging
 from pushreduce.communication.interface.stages import Hosts, Stages
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.simulated.exchange import (
     AverageHandle,
-    CompressedHandle,
     Exchange,
     SimulatedByteChannel,
     SimulatedSideChannel,
@@ -119,7 +117,7 @@ class SimulatedCluster:
         return scheduler.run([partial(body, communicator) for communicator in communicators])
 
 
-class SimulatedCommunicator(CompressedAveraging, Communicator):
+class SimulatedCommunicator(Communicator):
     """One rank's communicator. Other ranks run only while this one waits, sleeps or polls `done()`."""
 
     can_wait_in_backward = False  # A switch to another rank would leave autograd's frames on the stack.
@@ -165,14 +163,6 @@ class SimulatedCommunicator(CompressedAveraging, Communicator):
         release = partial(self._outstanding.remove, name)
         return AverageHandle(self._exchange, self.rank, name, meeting, buffer.detach(), out, release)
 
-    def _start_compressed(self, average: CompressedAverage) -> CompressedHandle:
-        """Starts a compressed average, which is matched in the same way as in `average_async`."""
-        name = average.name
-        self._count_average(average.buffer, name, average.wire_format)
-        return CompressedHandle(
-            self._exchange, self._claim(name), average, partial(self._outstanding.remove, name)
-        )
-
     @cached_property
     def hosts(self) -> Hosts:
         return Hosts([rank // self._ranks_per_host for rank in range(self.size)], self.rank)
@@ -181,7 +171,7 @@ class SimulatedCommunicator(CompressedAveraging, Communicator):
         """Starts an average of stages, which is matched in the same way as in `average_async`."""
         release = partial(self._outstanding.remove, name)
         key = name, self._claim(name)
-        return StagesHandle(self._exchange, self.hosts, key, values, self._counting(stages), release)
+        return StagesHandle(self._exchange, self.rank, key, values, self._counting(name, stages), release)
 
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:
         kind = f"broadcast {name!r} of {tuple(buffer.shape)} {buffer.dtype}"

@@ -13,11 +13,9 @@ from typing import Any
 
 import torch
 
-from pushreduce.communication.interface import chunk_batches
 from pushreduce.communication.interface.communicator import dtype_of_sum
-from pushreduce.communication.interface.compressed_average import CompressedAverage
 from pushreduce.communication.interface.side_channel import MAX_HEADER_BYTES, ByteChannel, SideChannel
-from pushreduce.communication.interface.stages import Hosts, Stage, Stages, next_stage
+from pushreduce.communication.interface.stages import Stage, Stages, next_stage
 from pushreduce.communication.simulated.scheduler import Deadlock, Scheduler
 from pushreduce.communication.simulated.transport import Transport
 
@@ -149,6 +147,24 @@ class Exchange:
             self.scheduler.wake(self.members[rank])
 
 
+class _Polling:
+    """The virtual time that a rank spends in one handle's `done()`. A loop on that must not freeze the clock."""
+
+    def __init__(self) -> None:
+        self._last_seconds = -1.0
+        self._spin_seconds = 0.0
+
+    def poll(self, exchange: Exchange, rank: int) -> None:
+        scheduler = exchange.scheduler
+        if scheduler.running is None:
+            return
+        shortest, longest = _SPIN_SECONDS
+        is_spinning = self._last_seconds == scheduler.now
+        self._spin_seconds = min(max(2 * self._spin_seconds, shortest), longest) if is_spinning else 0.0
+        exchange.poll(rank, self._spin_seconds)
+        self._last_seconds = scheduler.now
+
+
 class AverageHandle:
     """The handle of an average with a single stage.
 
@@ -176,21 +192,12 @@ class AverageHandle:
         self._buffer = buffer
         self._out = out
         self._release: Callable[[], object] | None = release
-        self._last_poll_seconds = -1.0
-        self._spin_seconds = 0.0
+        self._polling = _Polling()
         meeting.on_seen[rank] = self._receive
 
     def done(self) -> bool:
-        scheduler = self._exchange.scheduler
-        if self._rank not in self._meeting.seen_by and scheduler.running is not None:
-            if self._last_poll_seconds == scheduler.now:
-                # No time has passed since the last poll. A loop on done() must not freeze the virtual clock.
-                shortest, longest = _SPIN_SECONDS
-                self._spin_seconds = min(max(2 * self._spin_seconds, shortest), longest)
-            else:
-                self._spin_seconds = 0.0
-            self._exchange.poll(self._rank, self._spin_seconds)
-            self._last_poll_seconds = scheduler.now
+        if self._rank not in self._meeting.seen_by:
+            self._polling.poll(self._exchange, self._rank)
         return self._seen()
 
     def wait(self) -> torch.Tensor:
@@ -208,134 +215,13 @@ class AverageHandle:
 
     def _receive(self) -> None:
         if not torch.equal(_bits(self._buffer), _bits(self._meeting.values[self._rank])):
-            self._raise_buffer_changed()
+            raise RuntimeError(
+                f"rank {self._rank} changed the buffer of average {self._name!r} before it was done"
+            )
         if self._out is None:
             self._out = self._meeting.mean().clone()
         else:
             self._out.detach().copy_(self._meeting.mean())
-
-    def _raise_buffer_changed(self) -> None:
-        raise RuntimeError(
-            f"rank {self._rank} changed the buffer of average {self._name!r} before it was done"
-        )
-
-
-class CompressedHandle(AverageHandle):
-    """The handle of a compressed average. Its second stage starts in the background once the first is complete.
-
-    The caller's buffer is NaN until the end, so that a premature read is noticed. That is left out for one in pinned
-    memory, which a GPU may still be writing, and for a GPU's deferred mean, whose memory the copy would misrepresent.
-
-    Args:
-        use: how many times this rank has used the name before.
-    """
-
-    def __init__(
-        self, exchange: Exchange, use: int, average: CompressedAverage, release: Callable[[], object]
-    ) -> None:
-        name = average.name
-        wire_format = average.wire_format
-        rank = average.rank
-        size = average.size
-        self._is_in_place = average.is_staged or (average.deferred is not None and average.buffer.is_cuda)
-        values = average.buffer if self._is_in_place else average.buffer.clone()
-        self._average = CompressedAverage(
-            values, name, wire_format, average.out, rank, size, average.deferred
-        )
-        self._batches = chunk_batches.batches(self._average) if average.device.type == "cuda" else []
-        self._chunks = [chunk for batch in self._batches for chunk in batch.chunks] or self._average.chunks()
-        self._use = use
-        self._kind = f"{wire_format.name} average {name!r} (use {use}) of {tuple(average.buffer.shape)}"
-        for chunk in self._chunks:
-            chunk.use_memory(torch.empty(2 * chunk.num_bytes, dtype=torch.uint8, device="cpu"))
-        # A stage takes as long as an all-reduce of half the bytes that a rank's messages to all ranks have.
-        self._num_bytes = (
-            wire_format.num_bytes(len(average.buffer)) * (size if wire_format.is_gathered else 1) // 2
-        )
-        self._exchange = exchange
-        self._rank = rank
-        self._name = name
-        meeting = self._send_means() if wire_format.is_gathered else self._send_parts()
-        super().__init__(exchange, rank, name, meeting, average.buffer, None, release)
-        self._encoded = (
-            torch.cuda.current_stream(average.device).record_event() if average.is_staged else None
-        )
-        if not self._is_in_place:
-            with torch.inference_mode():
-                average.buffer.fill_(torch.nan)
-
-    def wait(self) -> torch.Tensor:
-        mean = super().wait()
-        if self._encoded is not None:
-            self._encoded.synchronize()
-        if self._average.error is not None:
-            raise self._average.error
-        return mean
-
-    def _send_parts(self) -> CollectiveOperation:
-        for chunk_or_batch in self._batches or self._chunks:
-            chunk_or_batch.encode()
-        batches = self._batches
-        chunks = self._chunks
-
-        def messages() -> list[torch.Tensor]:
-            for batch in batches:
-                batch.write_parts()
-            return [chunk.outgoing.clone() for chunk in chunks]
-
-        return self._meet("", messages)
-
-    def _send_means(self) -> CollectiveOperation:
-        stage = "" if self._average.wire_format.is_gathered else "second stage of "
-        if not self._batches:
-            means = [chunk.reduce() for chunk in self._chunks]
-            return self._meet(stage, lambda: means)
-        for batch in (batches := self._batches):
-            batch.reduce()
-        return self._meet(stage, lambda: [mean for batch in batches for mean in batch.write_means()])
-
-    def _meet(self, stage: str, messages: Callable[[], list[torch.Tensor]]) -> CollectiveOperation:
-        buffer = self._average.buffer
-        device = self._average.device
-
-        @cache
-        def on_arrival() -> list[torch.Tensor]:  # Waiting any earlier would hold up the step.
-            if device.type == "cuda":
-                torch.cuda.synchronize(device)
-            return messages()
-
-        key = (stage + self._name, self._use)
-        kind = stage + self._kind
-        # The messages share the link with other averages, which the transport models by a queue.
-        queued_as = stage + self._average.wire_format.name
-        sent = buffer, on_arrival
-        return self._exchange.meet(self._rank, key, kind, sent, self._num_bytes, horovod_kind=queued_as)
-
-    @torch.inference_mode()
-    def _receive(self) -> None:
-        if self._average.wire_format.is_gathered:
-            self._gather()
-            return
-        for sender, (_, messages) in self._meeting.values.items():
-            for chunk, rows in zip(self._chunks, messages(), strict=True):
-                chunk.incoming[sender] = rows[self._rank]
-        self._meeting = self._send_means()
-        self._meeting.on_seen[self._rank] = self._gather
-
-    @torch.inference_mode()
-    def _gather(self) -> None:
-        if not (self._is_in_place or self._buffer.isnan().all()):
-            self._raise_buffer_changed()
-        for sender, (_, messages) in self._meeting.values.items():
-            for chunk, message in zip(self._chunks, messages(), strict=True):
-                chunk.outgoing[sender] = message
-        for chunk_or_batch in self._batches or self._chunks:
-            chunk_or_batch.decode()
-        if self._average.is_staged:
-            torch.cuda.synchronize(self._average.device)
-        if not self._is_in_place:
-            self._buffer.copy_(self._average.buffer)
-        self._out = self._average.out
 
 
 class StagesHandle:
@@ -348,46 +234,54 @@ class StagesHandle:
     def __init__(
         self,
         exchange: Exchange,
-        hosts: Hosts,
+        rank: int,
         key: tuple[str, int],
         values: torch.Tensor,
         stages: Stages,
         release: Callable[[], object],
     ) -> None:
         self._exchange = exchange
-        self._hosts = hosts
+        self._rank = rank
         self._key = key
         self._values = values
         self._stages = stages
-        self._release = cache(release)
+        self._release = release
+        self._polling = _Polling()
         self._current: tuple[Exchange, int, CollectiveOperation] | None = None
         self._advance()
+        self._begun = torch.cuda.current_stream(values.device).record_event() if values.is_cuda else None
+        self._end = cache(self._see_end)
 
     def done(self) -> bool:
-        if self._current is not None and self._exchange.scheduler.running is not None:
-            self._current[0].poll(self._current[1], _SPIN_SECONDS[0])
+        if self._current is not None:
+            self._polling.poll(*self._current[:2])
         if self._current is None:
-            self._release()
+            self._end()
         return self._current is None
 
     def wait(self) -> torch.Tensor:
         while self._current is not None:
             part, place, meeting = self._current
             part.wait(place, meeting)
-        self._release()
+        self._end()
         return self._values
+
+    def _see_end(self) -> None:
+        if self._begun is not None:
+            self._begun.synchronize()
+        self._release()
 
     def _advance(self) -> None:
         if (stage := next_stage(self._stages, self._values.device)) is None:
             self._current = None
             return
         name, use = self._key
-        size, place = len(stage.members), stage.members.index(self._hosts.rank)
+        size, place = len(stage.members), stage.members.index(self._rank)
         part = self._exchange.part(stage.members, stage.members)
         # A stage takes as long as an all-reduce in which a rank sends as many bytes.
         num_bytes = sum(tensor.nbytes for tensor in stage.sends.values()) * size // (2 * max(size - 1, 1))
         kind = f"{stage.label} of average {name!r} (use {use}) of {tuple(self._values.shape)}"
-        queued_as = None if self._hosts.is_within_host(stage) else stage.label
+        queued_as = None if stage.is_within_host else stage.label
         sent = self._values, {rank: tensor.clone() for rank, tensor in stage.sends.items()}
         meeting = part.meet(
             place, (f"{name} {stage.label}", use), kind, sent, num_bytes, horovod_kind=queued_as
@@ -396,11 +290,18 @@ class StagesHandle:
         self._current = part, place, meeting
 
     def _receive(self, stage: Stage, meeting: CollectiveOperation) -> None:
+        self._synchronise()
         for sender, tensor in stage.receives.items():
             _, messages = meeting.values[stage.members.index(sender)]
             with torch.inference_mode():
-                tensor.copy_(messages.pop(self._hosts.rank))
+                tensor.copy_(messages.pop(self._rank))
         self._advance()
+        self._synchronise()
+
+    def _synchronise(self) -> None:
+        """Orders the work in the background, which is on no rank's stream, with that of all streams."""
+        if self._values.is_cuda:
+            torch.cuda.synchronize(self._values.device)
 
 
 def _bits(tensor: torch.Tensor) -> torch.Tensor:

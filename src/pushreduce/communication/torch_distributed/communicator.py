@@ -13,12 +13,12 @@ from typing import Any, NoReturn
 
 import torch
 
-from pushreduce.communication.interface.communicator import Handle, HostSplit
-from pushreduce.communication.interface.compressed_average import CompressedAverage
+from pushreduce.communication.interface.communicator import HostSplit
 from pushreduce.communication.interface.errors import NoLockedVectorsError
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.communication.interface.mailbox import Mailbox
 from pushreduce.communication.interface.side_channel import ByteChannel, SideChannel
-from pushreduce.communication.interface.stages import Hosts, Notifying, Stage, Stages, WhenDone
+from pushreduce.communication.interface.stages import Hosts, Notifying, Stage, Stages, WhenDone, run_alone
 from pushreduce.communication.interface.topology import Topology
 from pushreduce.communication.runtime import waiting
 from pushreduce.communication.runtime.devices.host_link import HostLink
@@ -101,7 +101,6 @@ class TorchDistributed(RealCommunicator):
                 self.rank,
                 partial(self._transfer_within_host, queue),
                 leaders.new_gloo_group() if leaders is not None and len(hosts) > 1 else None,
-                hosts.index(machines[self.rank]),
                 len(hosts),
             )
             for queue in ("fast queue", "slow queue")
@@ -109,16 +108,19 @@ class TorchDistributed(RealCommunicator):
 
     def run_stages_async(self, values: torch.Tensor, name: str, stages: Stages) -> Handle:
         device = values.device
+        if self.size == 1:
+            run_alone(stages, device)
+            return SingleRankHandle(values)
         outcome: Future[None] = Future()
 
         def start(nccl: NcclStages | None) -> None:
             if nccl is None:
                 transfer = partial(self._transfer, device)
-                running = run_in_threads(name, self._counting(stages), device, transfer, computed)
+                running = run_in_threads(name, self._counting(name, stages), device, transfer, computed)
             else:
                 assert computed is not None
                 try:
-                    running = after_stream(nccl.queue(self._counting(stages), computed))
+                    running = after_stream(nccl.queue(self._counting(name, stages), computed))
                 except Exception as error:  # The thread that waits raises it.
                     (running := Future()).set_exception(error)
             running.add_done_callback(partial(_pass_on, outcome))
@@ -133,7 +135,7 @@ class TorchDistributed(RealCommunicator):
         return handle
 
     def _transfer(self, device: torch.device, name: str, stage: Stage) -> None:
-        if self.hosts.is_within_host(stage):
+        if stage.is_within_host:
             self._transfer_within_host(name, device, stage)
             return
         with links.ending_job_on_failure("another rank"):
@@ -150,26 +152,9 @@ class TorchDistributed(RealCommunicator):
         result = torch.empty_like(buffer) if out is None else out
         if self.mixes_devices and buffer.device.type != "cpu":
             on_host = buffer.cpu()
-            return _CopyingBack(self.average_async(on_host, name, out=on_host), (result, on_host))
+            return _CopyingBack(self.average_async(on_host, name, out=on_host), result, on_host)
         self._count_average(buffer, name)
         return self._post(Operation(name, "average", buffer, result))
-
-    def _start_compressed(self, average: CompressedAverage) -> Handle:
-        name = average.name
-        buffer = average.buffer
-        out = average.out
-        if self.size == 1:
-            return SingleRankHandle(average.run_alone())
-        if self.mixes_devices and average.device.type != "cpu":
-            values = torch.empty(len(buffer), dtype=buffer.dtype, device="cpu").copy_(buffer)
-            mean = torch.empty(len(out), dtype=out.dtype, device="cpu")
-            handle = self.average_compressed_async(values, name, average.wire_format, out=mean)
-            if average.deferred is None:
-                return _CopyingBack(handle, (out, mean), (buffer, values))
-            average.deferred.add(lambda: out.copy_(mean))
-            return _CopyingBack(handle, (buffer, values))
-        self._count_average(buffer, name, average.wire_format)
-        return self._post(Operation(name, "compressed average", buffer, out, average))
 
     def broadcast(self, buffer: torch.Tensor, name: str) -> None:
         if self.mixes_devices and buffer.device.type != "cpu":
@@ -298,13 +283,13 @@ class _Handle:
 
 
 class _CopyingBack:
-    """An operation on host copies of a GPU's tensors. It takes each tensor with its copy, the result first."""
+    """An average of a host copy of a GPU's tensor, whose mean belongs in `result`."""
 
-    def __init__(self, handle: Handle, *pairs: tuple[torch.Tensor, torch.Tensor]) -> None:
+    def __init__(self, handle: Handle, result: torch.Tensor, on_host: torch.Tensor) -> None:
         self._handle = handle
-        self._pairs = list(pairs)
+        self._result = result
+        self._on_host: torch.Tensor | None = on_host
         self._lock = threading.Lock()
-        self._result, _ = pairs[0]
 
     def done(self) -> bool:
         return self._handle.done()
@@ -326,9 +311,9 @@ class _CopyingBack:
     @torch.inference_mode()  # Only this mode may write to tensors that were created in it.
     def _copy_back(self) -> None:
         with self._lock:
-            while self._pairs:
-                tensor, copy = self._pairs.pop()
-                tensor.copy_(copy)
+            if self._on_host is not None:
+                self._result.copy_(self._on_host)
+                self._on_host = None
 
 
 class TorchSideChannel(StatusChannel):

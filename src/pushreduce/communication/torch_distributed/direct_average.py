@@ -24,7 +24,6 @@ With more ranks, a message to each of them costs more than gloo's ring.
 SMALL_BYTES = 4096
 """Up to this size, every rank receives and sums the whole tensor, which saves the second stage."""
 _PARTS, _MEANS = 0, 1  # the tags of the two stages
-NUM_CHANNELS = 1 << 30
 
 
 class _Transfers:
@@ -60,66 +59,30 @@ def stages(group: Any, source: torch.Tensor, target: torch.Tensor, divisor: int)
     means = [result if is_small else part_of(result, peer, size) for peer in range(size)]
     received = [parts[rank] if peer == rank else torch.empty_like(parts[rank]) for peer in range(size)]
 
-    def reduce() -> torch.Tensor:
-        total = torch.add(received[0], received[1], out=received[0 if rank > 0 else 1])
-        for part in received[2:]:
-            total.add_(part)
-        # Dividing last keeps sums of whole numbers exact.
-        return torch.div(total, divisor, out=means[rank])
-
-    yield from exchange(group, (parts, received), reduce, None if is_small else means)
-    if result is not target:
-        target.copy_(result)
-
-
-def exchange(
-    group: Any,
-    parts: tuple[Sequence[torch.Tensor], Sequence[torch.Tensor]] | None,
-    reduce: Callable[[], torch.Tensor],
-    means: Sequence[torch.Tensor] | None,
-    channel: int = 0,
-) -> Stages:
-    """Yields the stages of a reduce-scatter and an all-gather.
-
-    Args:
-        parts: the tensors that this rank sends to each rank and receives from each, or None to leave that stage out.
-        reduce: is called once the parts have arrived, and returns the mean that this rank sends to all others.
-        means: the tensor that receives each rank's mean, or None to leave out the all-gather. It may be the same as the
-            part for that rank, because the mean cannot arrive before that part has been sent.
-        channel: a number below `NUM_CHANNELS`. Only the stages in one channel need the same order on all ranks.
-    """
-    rank, size = group.rank(), group.size()
     peers = [(rank + distance) % size for distance in range(1, size)]
 
-    def start(call: Callable[..., Any], tensors: Sequence[torch.Tensor] | None, tag: int) -> list[Any]:
-        if tensors is None:
-            return []
-        tag += 2 * channel
+    def start(call: Callable[..., Any], tensors: Sequence[torch.Tensor], tag: int) -> list[Any]:
         return [call([tensors[peer]], peer, tag) for peer in peers if tensors[peer].numel() > 0]
 
-    if parts is None:
-        whole = reduce()
-        yield lambda: _Transfers(start(group.recv, means, _MEANS) + start(group.send, [whole] * size, _MEANS))
-        return
-    sent, received = parts
     scattering: list[Any] = []
     gathering: list[Any] = []
 
     def receive() -> _Transfers:
         scattering.extend(start(group.recv, received, _PARTS))
-        gathering.extend(start(group.recv, means, _MEANS))
+        # A mean may take the place of the part for its sender, because it cannot arrive before that has been sent.
+        gathering.extend([] if is_small else start(group.recv, means, _MEANS))
         return _Transfers([])
 
     yield receive
-    yield lambda: _Transfers(scattering + start(group.send, sent, _PARTS))
-    mean = reduce()
-    if means is not None:
+    yield lambda: _Transfers(scattering + start(group.send, parts, _PARTS))
+    total = torch.add(received[0], received[1], out=received[0 if rank > 0 else 1])
+    for part in received[2:]:
+        total.add_(part)
+    mean = torch.div(total, divisor, out=means[rank])  # Dividing last keeps sums of whole numbers exact.
+    if not is_small:
         yield lambda: _Transfers(gathering + start(group.send, [mean] * size, _MEANS))
-
-
-def together(starts: Sequence[Callable[[], _Transfers]]) -> _Transfers:
-    """Starts several stages as one."""
-    return _Transfers([work for start in starts for work in start()._works])
+    if result is not target:
+        target.copy_(result)
 
 
 def part_of(vector: torch.Tensor, rank: int, size: int) -> torch.Tensor:

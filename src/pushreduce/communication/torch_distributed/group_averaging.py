@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
 from concurrent.futures import Future
-from functools import cache, cached_property
+from functools import cached_property
 from typing import Any
 
 import torch
@@ -14,18 +13,16 @@ import torch.distributed as dist
 from pushreduce import torch_private
 from pushreduce.communication.interface.averaging import Averaging
 from pushreduce.communication.interface.clock import Clock, WallClock
-from pushreduce.communication.interface.communicator import Handle
-from pushreduce.communication.interface.deferred_mean import DeferredMean
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.communication.interface.host_average import HostAverage, PlainFormat
 from pushreduce.communication.interface.stages import Hosts, Stage, Stages, WhenDone
-from pushreduce.communication.interface.wire_format import HalfPrecision, WireFormat
 from pushreduce.communication.runtime import stage_threads
 from pushreduce.communication.runtime.devices.nccl_stages import NcclStages
 from pushreduce.communication.runtime.waiting import FOREVER
 from pushreduce.communication.torch_distributed import bootstrap, codec
 
 
-class GroupAveraging:
+class GroupAveraging(Averaging):
     """Averages through the group itself where that is best, and otherwise through `beside`.
 
     All ranks must start the same averages in the same order, also relative to their other calls in the group.
@@ -42,6 +39,7 @@ class GroupAveraging:
         self.rank = beside.rank
         self.size = beside.size
         self.clock = beside.clock
+        self.sums_within_hosts = beside.sums_within_hosts
 
     @property
     def hosts(self) -> Hosts:
@@ -54,7 +52,7 @@ class GroupAveraging:
             return self._beside.average_async(buffer, name, out=out)
         # DDP multiplies by this factor before it sums, so the mean has the same bits as DDP's.
         share = torch.mul(buffer, 1 / self.size, out=out)
-        return GroupHandle(self._group.allreduce([share]), lambda: share)
+        return GroupHandle(self._group.allreduce([share]), share)
 
     def run_stages_async(self, values: torch.Tensor, name: str, stages: Stages) -> Handle:
         if not self._has_nccl(values):
@@ -65,54 +63,23 @@ class GroupAveraging:
         computed = torch.cuda.current_stream(device).record_event()
         return _StreamHandle(values, self._nccl[device].queue(stages, computed))
 
-    def average_compressed_async(
-        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
-    ) -> Handle:
-        dtype = self._dtype_for_nccl(buffer, wire_format)
-        if dtype is None:
-            return self._beside.average_compressed_async(buffer, name, wire_format, out=out)
-        share = self._take_share(buffer, dtype)
-        return GroupHandle(self._group.allreduce([share]), lambda: out.copy_(share))
-
-    def average_deferred_async(
-        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, mean: DeferredMean
-    ) -> Handle:
-        dtype = self._dtype_for_nccl(buffer, wire_format)
-        if dtype is None:
-            return self._beside.average_deferred_async(buffer, name, wire_format, mean)
-        share = self._take_share(buffer, dtype)
-        mean.add(lambda: buffer.copy_(share))
-        return GroupHandle(self._group.allreduce([share]), lambda: buffer)
-
     def _has_nccl(self, buffer: torch.Tensor) -> bool:
         return self._backends.get(buffer.device.type, "").startswith("nccl")
-
-    def _dtype_for_nccl(self, buffer: torch.Tensor, wire_format: WireFormat) -> torch.dtype | None:
-        """Returns the 16-bit type in which NCCL can sum a message, or None. Gloo would sum it much more slowly."""
-        return (
-            wire_format.dtype if self._has_nccl(buffer) and isinstance(wire_format, HalfPrecision) else None
-        )
-
-    def _take_share(self, buffer: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-        """Returns this rank's rounded part of the mean, and leaves its errors in `buffer`. The sum's are lost."""
-        share = torch.div(buffer, self.size, out=torch.empty_like(buffer, dtype=dtype))
-        buffer.sub_(share, alpha=self.size)
-        return share
 
 
 class GroupHandle:
     """An all-reduce of torch's. With NCCL, only the current stream waits for it, and not the CPU."""
 
-    def __init__(self, work: Any, result: Callable[[], torch.Tensor]) -> None:
+    def __init__(self, work: Any, result: torch.Tensor) -> None:
         self._work = work
-        self._result = cache(result)
+        self._result = result
 
     def done(self) -> bool:
         return bool(self._work.is_completed())
 
     def wait(self) -> torch.Tensor:
         self._work.wait()
-        return self._result()
+        return self._result
 
     def when_done(self, callback: WhenDone) -> None:
         def pass_on(future: torch.futures.Future[Any]) -> None:
@@ -146,7 +113,7 @@ class _StreamHandle:
             callback(None)
 
 
-class GlooAveraging:
+class GlooAveraging(Averaging):
     """Averages in background threads, over gloo connections of its own among the ranks of a group.
 
     The constructor is collective. It finds the hosts, with one call in the group. The first average connects the ranks.
@@ -168,7 +135,10 @@ class GlooAveraging:
         own = bootstrap.own_greeting(bootstrap.host_of(store))
         store.set(f"greeting/{self.rank}", codec.encode(own))  # type: ignore[arg-type]
         self._greetings = [codec.decode(store.get(f"greeting/{rank}")) for rank in range(self.size)]
-        self.hosts = Hosts([greeting.machine for greeting in self._greetings], self.rank)
+
+    @cached_property
+    def hosts(self) -> Hosts:
+        return Hosts([greeting.machine for greeting in self._greetings], self.rank)
 
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
         mean = buffer.clone() if out is None else out.copy_(buffer)
@@ -195,11 +165,6 @@ class GlooAveraging:
         return _ThreadHandle(
             values, stage_threads.run_in_threads(name, stages, values.device, transfer, computed)
         )
-
-    def average_compressed_async(self, *_: Any, **__: Any) -> Handle:
-        raise NotImplementedError("the formats of the public hook all consist of stages")
-
-    average_deferred_async = average_compressed_async
 
     @cached_property
     def _gloo(self) -> Any:

@@ -24,7 +24,6 @@ class HostSums:
         ranks: The ranks of the host.
         transfer: Moves a stage among them, on a device.
         leaders: The process group of the hosts' leaders. It is None on all other ranks, and on a single host.
-        index: The place of this host's leader in that group.
     """
 
     def __init__(
@@ -33,14 +32,12 @@ class HostSums:
         rank: int,
         transfer: Callable[[torch.device, Stage], None],
         leaders: Any,
-        index: int,
         num_hosts: int,
     ) -> None:
         self._ranks = tuple(ranks)
         self._is_leader = rank == ranks[0]
         self._transfer = transfer
         self.leaders = leaders
-        self.index = index
         self.num_hosts = num_hosts
 
     def sum_on_leader(self, values: torch.Tensor) -> None:

@@ -2,25 +2,19 @@
 
 from __future__ import annotations
 
-import threading
 import time
-import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import partial
-from itertools import chain
 from typing import Any, Literal
 
 import torch
 
 from pushreduce import torch_private
-from pushreduce.communication.interface import chunk_batches
 from pushreduce.communication.interface.averages import BYTES_IN_FLIGHT, CHUNK_BYTES, SEGMENT_BYTES
 from pushreduce.communication.interface.communicator import dtype_of_sum
-from pushreduce.communication.interface.compressed_average import Chunk, CompressedAverage
 from pushreduce.communication.interface.staging import synchronise_stream
 from pushreduce.communication.runtime.devices.nccl_stages import NcclStages
 from pushreduce.communication.torch_distributed import direct_average
@@ -34,9 +28,6 @@ One segment is prepared or finished while another one is being sent.
 """
 _MAX_HOST_SUM_ELEMENTS = 1 << 24
 """The most elements that a host sums at a time, which bounds the float32 copy of a tensor in 16 bits."""
-_NO_TRANSFERS = partial(direct_average.together, [])
-_Lane = Iterator[Any]
-"""The stages of some chunks of a compressed average, one chunk after the other. See `_pipeline`."""
 
 
 @dataclass(eq=False)
@@ -44,11 +35,10 @@ class Operation:
     """One rank's part of an average or a broadcast."""
 
     name: str
-    kind: Literal["average", "compressed average", "broadcast", "stages"]
+    kind: Literal["average", "broadcast", "stages"]
     source: torch.Tensor
     target: torch.Tensor
     """The tensor for the result."""
-    compressed: CompressedAverage | None = None
     start_stages: Callable[[NcclStages | None], None] | None = None
     """Starts an average of stages that has waited for its place in the order, on NCCL if that can be used."""
     posted_at: float = field(default_factory=time.perf_counter)
@@ -61,19 +51,12 @@ class Operation:
     """On a GPU, marks the end of the work that was queued before the operation."""
     may_use_nccl: bool = True
     """Whether the operation may go through NCCL. It is the same on all ranks."""
-    lanes: Future[list[_Lane]] | None = None
-    """The stages that are left after `Runner.begin`."""
-    lock: threading.Lock = field(default_factory=threading.Lock)
-    """Lets either of two threads begin the operation."""
     device: torch.device = field(init=False)
     is_on_gpu: bool = field(init=False)
-    is_slow: bool = field(init=False)
-    """Whether it belongs in the scheduler's slow queue."""
 
     def __post_init__(self) -> None:
-        self.device = self.compressed.device if self.compressed else self.source.device
+        self.device = self.source.device
         self.is_on_gpu = self.device.type == "cuda"
-        self.is_slow = self.is_on_gpu or self.compressed is not None
         if self.is_on_gpu:
             self.computed = torch.cuda.Event()
             self.computed.record(torch.cuda.current_stream(self.device))
@@ -83,7 +66,7 @@ class Runner:
     """Runs operations on a process group, in a background thread. All ranks must run the same ones in the same order.
 
     Args:
-        gloo: the group for CPU tensors and compressed messages, and for CUDA tensors if NCCL cannot be used.
+        gloo: the group for CPU tensors, and for CUDA tensors if NCCL cannot be used.
         make_nccl: takes this rank's GPU, and returns an NCCL group of the same ranks or None.
         host: the sums within this rank's host, if only the hosts' leaders are to send large averages.
     """
@@ -115,41 +98,10 @@ class Runner:
         with torch.inference_mode(), self._group_for(operations) as group:
             if first.kind == "broadcast":
                 _pipeline([self._broadcast(group, first.target)])
-            elif first.kind == "compressed average":
-                self._average_compressed(group, operations)
             elif len(operations) == 1 and first.source.is_contiguous() and first.target.is_contiguous():
                 self._average_vector(group, first.source.view(-1), first.target.view(-1))
             else:
                 self._average_fused(group, operations)
-
-    def begin(self, operation: Operation) -> None:
-        """Does what a compressed average can do before it has its place in the order. Any thread may call it.
-
-        It encodes the first chunk. The agents send a gathered one at once, because they need no receiver to be ready.
-        An error waits in the operation, so that `run` raises it.
-        """
-        average = operation.compressed
-        # A host's sum needs its other ranks, and a GPU encodes too quickly to leave the link idle.
-        if average is None or self._host is not None or operation.is_on_gpu:
-            return
-        with operation.lock, torch.inference_mode():
-            if operation.lanes is not None:
-                return
-            operation.lanes = Future()
-            try:
-                operation.lanes.set_result(self._begun_lanes(average))
-            except Exception as error:
-                operation.lanes.set_exception(error)
-
-    def _begun_lanes(self, average: CompressedAverage) -> list[_Lane]:
-        if not (lanes := self._lanes_of(self._gloo, average, None)):
-            return []
-        first, *others = lanes
-        start = next(first)
-        if self._has_collectives:
-            return [chain([start], first), *others]
-        transfers = start()
-        return [chain([lambda: transfers], first), *others]
 
     def close(self) -> None:
         """Releases NCCL's resources. All ranks must have completed their operations."""
@@ -159,7 +111,7 @@ class Runner:
     def _has_nccl_for(self, operation: Operation) -> bool:
         """Returns whether an operation on a GPU goes through NCCL, which the first such one starts."""
         torch.cuda.set_device(operation.device)  # A new thread starts with GPU 0 as its current device.
-        if not operation.may_use_nccl or operation.compressed is not None:
+        if not operation.may_use_nccl:
             return False
         if not self._has_tried_nccl:
             self._nccl = self._make_nccl(operation.device)
@@ -257,86 +209,6 @@ class Runner:
         if dense is not tensor and self._rank > 0:
             tensor.copy_(dense)
 
-    def _average_compressed(self, group: Any, operations: Sequence[Operation]) -> None:
-        averages = [operation.compressed for operation in operations if operation.compressed is not None]
-        # The sum of a host's sparse messages would have more values than the format can hold.
-        if self._host is None or self._host.num_hosts == 1 or averages[0].wire_format.is_sparse:
-            lanes = []
-            for operation, average in zip(operations, averages, strict=True):
-                self.begin(operation)
-                begun = operation.lanes
-                lanes += self._lanes_of(group, average, None) if begun is None else begun.result()
-            _run_lanes(lanes)
-        else:
-            averages = [average.among_hosts(self._host.index, self._host.num_hosts) for average in averages]
-            self._average_by_host(self._host, averages)
-        for operation, average in zip(operations, averages, strict=True):
-            operation.failure = operation.failure or average.error
-
-    def _average_by_host(self, host: HostSums, averages: Sequence[CompressedAverage]) -> None:
-        """Averages the hosts' sums, and leaves all errors with the leaders."""
-        ranks_per_host = self._size / host.num_hosts
-        # The CPU works on a buffer in pinned memory, which the GPU may still be writing.
-        synchronise_stream(averages[0].device)
-        for average in averages:
-            host.sum_on_leader(average.buffer)
-            if host.leaders is None:
-                average.buffer.zero_()
-            else:
-                average.buffer.div_(ranks_per_host)
-        _run_lanes([lane for average in averages for lane in self._lanes_of(host.leaders, average, host)])
-        if host.leaders is not None:
-            synchronise_stream(averages[0].device)
-            for average in averages:
-                average.buffer.mul_(ranks_per_host)
-
-    def _lanes_of(self, group: Any, average: CompressedAverage, host: HostSums | None) -> list[_Lane]:
-        """Returns the lanes of an average, which have not begun yet.
-
-        Args:
-            group: is None on a rank that only decodes what its leader passes on. All chunks have equally many stages,
-                so they end in the same order on that rank as on the leader.
-        """
-        device = average.device
-        # An average that `begin` has started may get a later place in the order than one that it has not.
-        channel = (
-            0 if self._has_collectives else zlib.crc32(average.name.encode()) % direct_average.NUM_CHANNELS
-        )
-
-        def pass_on(chunk: Chunk) -> None:
-            if host is not None:
-                chunk.share_means(host.broadcast)
-
-        def stages_of_chunk(chunk: Chunk) -> Iterator[Any]:
-            if group is None:
-                yield _NO_TRANSFERS
-            else:
-                yield from _send_chunk(
-                    group, chunk, channel, is_direct=self._is_direct(group, average.buffer)
-                )
-            pass_on(chunk)
-            chunk.decode()
-
-        def stages_of_batch(batch: chunk_batches.Batch) -> Iterator[Any]:
-            if group is None:
-                yield _NO_TRANSFERS
-            else:
-                yield from _send_batch(group, batch, device)
-            for chunk in batch.chunks:
-                pass_on(chunk)
-            batch.decode()
-
-        if device.type != "cuda":
-            return [chain.from_iterable(map(stages_of_chunk, lane)) for lane in average.lanes()]
-        batches = chunk_batches.batches(average)
-        lanes = (chunk_batches.lane(batches, number) for number in range(chunk_batches.NUM_LANES))
-        return [chain.from_iterable(map(stages_of_batch, lane)) for lane in lanes]
-
-
-def _run_lanes(lanes: Sequence[_Lane]) -> None:
-    """Runs the lanes of several averages side by side, so that they share their round trips."""
-    _pipeline(lanes, depth=len(lanes) + 1)
-
 
 def _summand(source: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
     """Returns the values of `source` in memory that can take their sum, which is `target` if that is wide enough."""
@@ -352,43 +224,6 @@ def _stages_of_allreduce(
     total = _summand(source, target)
     yield lambda: group.allreduce(total)
     torch.div(total, divisor, out=target)  # Dividing last keeps sums of whole numbers exact.
-
-
-def _send_chunk(group: Any, chunk: Chunk, channel: int, *, is_direct: bool) -> Iterator[Any]:
-    """Yields the stages after which a chunk on the CPU can be decoded."""
-    if chunk.has_first_stage:
-        chunk.encode()
-    if is_direct:
-        yield from _exchange(group, chunk, chunk.reduce, channel)
-        return
-    if chunk.has_first_stage:
-        yield lambda: group.alltoall_base(chunk.incoming.view(-1), chunk.outgoing.view(-1), [], [])
-    message = chunk.reduce()
-    yield lambda: group.allgather(list(chunk.outgoing), message)
-
-
-def _send_batch(group: Any, batch: chunk_batches.Batch, device: torch.device) -> Iterator[Any]:
-    """Yields the stages after which a batch of chunks on a GPU can be decoded."""
-    means: list[torch.Tensor] = []
-    exchanges = [_exchange(group, chunk, partial(means.pop, 0)) for chunk in batch.chunks]
-    if batch.chunks[0].has_first_stage:
-        batch.encode()
-        synchronise_stream(device)
-        batch.write_parts()
-        # The sends follow the receives at once, so that the link is busy while the next batch is encoded.
-        receives, sends = ([next(exchange) for exchange in exchanges] for _ in range(2))
-        yield partial(direct_average.together, receives + sends)
-    batch.reduce()
-    synchronise_stream(device)
-    means.extend(batch.write_means())
-    yield partial(direct_average.together, [next(exchange) for exchange in exchanges])
-
-
-def _exchange(
-    group: Any, chunk: Chunk, reduce: Callable[[], torch.Tensor], channel: int = 0
-) -> direct_average.Stages:
-    parts = (chunk.outgoing.unbind(), chunk.incoming.unbind()) if chunk.has_first_stage else None
-    return direct_average.exchange(group, parts, reduce, chunk.outgoing.unbind(), channel)
 
 
 def _pipeline(

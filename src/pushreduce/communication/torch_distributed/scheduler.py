@@ -4,8 +4,8 @@ Every rank tells rank 0 when it posts an operation. Once all have, rank 0 gives 
 each rank runs it in a background thread. Small averages that become ready while others are being sent are fused, as in
 Horovod. No collective call ever waits for a slow rank, so none blocks the others or keeps a GPU busy.
 
-Tensors on a GPU and compressed messages have a queue of their own, the slow one, because control counters must wait
-neither for a GPU nor for a saturated link. The dictionaries here that have a bool as their key hold its entry at True.
+Tensors on a GPU have a queue of their own, the slow one, because control counters must not wait for a GPU. The
+dictionaries here that have a bool as their key hold its entry at True.
 """
 
 from __future__ import annotations
@@ -63,8 +63,6 @@ class Scheduler:
             threading.Thread(target=self._run, args=(is_slow,), name="averages", daemon=True)
             for is_slow in self._batches
         ]
-        self._to_begin: queue.SimpleQueue[Operation | None] = queue.SimpleQueue()
-        self._threads.append(threading.Thread(target=self._begin_early, name="averages", daemon=True))
         for thread in self._threads:
             thread.start()
         shutdown.before_shut_down(self._close)
@@ -72,26 +70,21 @@ class Scheduler:
     def post(self, operation: Operation) -> None:
         """Queues an operation whose name is not in flight. It does not block."""
         source = operation.source
-        compressed = operation.compressed
-        sent = compressed.wire_format.name if compressed else str(source.dtype).removeprefix("torch.")
-        num_bytes = compressed.wire_format.num_bytes(len(source)) if compressed else source.nbytes
-        if compressed and compressed.wire_format.is_gathered:
-            num_bytes *= compressed.size  # A batch holds every rank's message at once.
-        form = f"{operation.kind} of {sent}"
+        form = f"{operation.kind} of {str(source.dtype).removeprefix('torch.')}"
         form += " on a GPU" if operation.is_on_gpu else ""
-        would_use_nccl = operation.is_on_gpu and not compressed and self._may_use_nccl
+        would_use_nccl = operation.is_on_gpu and self._may_use_nccl
         if would_use_nccl and (nccl.is_left_to_script or nccl.sizes_of_scripts_groups()):
             self._ranks.isend(["script has NCCL"], 0)
         self._posted[operation.name] = operation
-        self._ranks.isend(["posted", operation.name, form, source.numel(), num_bytes, operation.is_slow], 0)
-        if compressed:
-            self._to_begin.put(operation)
+        self._ranks.isend(
+            ["posted", operation.name, form, source.numel(), source.nbytes, operation.is_on_gpu], 0
+        )
 
     def seconds_unanswered(self, operation: Operation) -> float:
         """Returns how long `operation` has waited for other ranks to post it, rather than for earlier transfers."""
         if operation.is_scheduled:
             return 0.0
-        since = max(operation.posted_at, self._idle_since[operation.is_slow])
+        since = max(operation.posted_at, self._idle_since[operation.is_on_gpu])
         return max(0.0, time.perf_counter() - since)
 
     def _handle_message(self, source: int, message: list[Any]) -> None:
@@ -132,17 +125,10 @@ class Scheduler:
             if self._order is not None:
                 self._order.batch_done(is_slow)
 
-    def _begin_early(self) -> None:
-        """Begins each compressed average while it waits for the other ranks and for earlier transfers."""
-        while (operation := self._to_begin.get()) is not None:
-            self._runners[True].begin(operation)
-            del operation  # It would keep the tensors alive until the next one arrives.
-
     def _close(self) -> None:
         """Completes the operations that have a place in the order, and drops the others."""
         if self._order is not None:
             self._order.close()
-        self._to_begin.put(None)
         for thread in self._threads:
             thread.join()
         self._ranks.barrier()

@@ -16,7 +16,7 @@ _SCALE = torch.float32
 
 
 class BlockFormat(WireFormat):
-    """A format whose payload holds the codes of all blocks, followed by their float32 scales."""
+    """A format whose payload holds for each block its codes, followed by its float32 scale."""
 
     code_bytes: int
     """The size of a block's codes, which is a multiple of 4."""
@@ -67,8 +67,6 @@ class BlockFormat(WireFormat):
 
     def _fields(self, payload: torch.Tensor, elements: slice) -> tuple[torch.Tensor, torch.Tensor]:
         """Returns the codes and the scales of a range of the values."""
-        boundary = len(payload) // (self.code_bytes + _SCALE.itemsize) * self.code_bytes
         blocks = slice(elements.start // self.block_elements, -(-elements.stop // self.block_elements))
-        codes = payload[:boundary].view(-1, self.code_bytes)
-        scales = payload[boundary:].view(_SCALE)
-        return codes[blocks], scales[blocks].unsqueeze(1)
+        records = payload.view(-1, self.code_bytes + _SCALE.itemsize)[blocks]
+        return records[:, : self.code_bytes], records[:, self.code_bytes :].view(_SCALE)

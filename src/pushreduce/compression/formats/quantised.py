@@ -109,7 +109,7 @@ class Quantised(BlockFormat):
         # NaN has no integer, and gets any code. It reaches the receiver through the scale.
         in_bytes = _as_bytes(nearest)
         levels = self._centre(nearest if values.is_cpu else in_bytes, middle, values)
-        self._pack(in_bytes.view(-1), codes.view(-1))
+        self._pack(in_bytes, codes)
         norms = torch.linalg.vector_norm(levels, dim=1, keepdim=True, dtype=values.dtype)
         # A rotation and its inverse together multiply by their size.
         gain = _SHRINKAGE * (ROTATION_SIZE if self._is_rotated else 1)
@@ -161,7 +161,7 @@ class Quantised(BlockFormat):
     def _decode_blocks(
         self, codes: torch.Tensor, scales: torch.Tensor, out: torch.Tensor, alpha: float | None
     ) -> None:
-        unpacked = self._unpack(codes.view(-1)).view_as(out)
+        unpacked = self._unpack(codes)
         has_zero = self._blocks_with_zero(scales)
         is_falling = scales.view(torch.int32) & 1 if self._bits == 1 else None
         levels = self._centre(unpacked, self._code_of_zero(has_zero, is_falling), out)
@@ -215,7 +215,7 @@ class Quantised(BlockFormat):
             _pack_three_bits(in_bytes, packed)
             return
         words = in_bytes.view(_WORDS[self._bits])
-        shifted = scratch("shifted", words)
+        shifted = scratch("shifted", words.view(-1)).view_as(words)
         for shift in self._shifts():  # Each step joins neighbouring groups of codes.
             words.bitwise_or_(torch.bitwise_right_shift(words, shift, out=shifted))
         packed.copy_(words)  # This keeps the lowest byte.
@@ -226,8 +226,8 @@ class Quantised(BlockFormat):
             return packed
         if self._bits == 3:
             return _unpack_three_bits(packed)
-        words = scratch("words", packed, dtype=_WORDS[self._bits]).copy_(packed)
-        shifted = scratch("shifted", words)
+        words = scratch("words", packed, packed.numel(), _WORDS[self._bits]).view_as(packed).copy_(packed)
+        shifted = scratch("shifted", words.view(-1)).view_as(words)
         for shift in self._shifts():
             words.bitwise_or_(torch.bitwise_left_shift(words, shift, out=shifted))
         return words.view(torch.uint8).bitwise_and_(2**self._bits - 1)
@@ -247,18 +247,18 @@ def _as_bytes(codes: torch.Tensor) -> torch.Tensor:
 def _pack_three_bits(codes: torch.Tensor, packed: torch.Tensor) -> None:
     """Puts every eight codes into three bytes. It overwrites `codes`, which have one byte each."""
     words = codes.view(torch.int64)
-    shifted = scratch("shifted", words)
+    shifted = scratch("shifted", words.view(-1)).view_as(words)
     for step in range(3):
         words.bitwise_or_(torch.bitwise_right_shift(words, 5 << step, out=shifted))
         words.bitwise_and_(_MASKS_OF_THREE_BITS[step + 1])
-    packed.view(-1, 3).copy_(codes.view(-1, 8)[:, :3])
+    packed.unflatten(1, (-1, 3)).copy_(codes.unflatten(1, (-1, 8))[..., :3])
 
 
 def _unpack_three_bits(packed: torch.Tensor) -> torch.Tensor:
-    words = scratch("words", packed, len(packed) // 3, dtype=torch.int64).zero_()
+    words = scratch("words", packed, packed.numel() // 3, torch.int64).view(len(packed), -1).zero_()
     codes = words.view(torch.uint8)
-    codes.view(-1, 8)[:, :3].copy_(packed.view(-1, 3))
-    shifted = scratch("shifted", words)
+    codes.unflatten(1, (-1, 8))[..., :3].copy_(packed.unflatten(1, (-1, 3)))
+    shifted = scratch("shifted", words.view(-1)).view_as(words)
     for step in reversed(range(3)):
         words.bitwise_or_(torch.bitwise_left_shift(words, 5 << step, out=shifted))
         words.bitwise_and_(_MASKS_OF_THREE_BITS[step])

@@ -22,7 +22,7 @@ class TopK(BlockFormat):
     """
 
     block_elements = 1 << _POSITION_BITS
-    is_sparse = is_gathered = True
+    is_sparse = True
 
     def __init__(self, fraction: float, *, counts_senders: bool = False) -> None:
         if not 0 < fraction <= 1:

@@ -12,7 +12,7 @@ from torch import nn
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.shares import Shares
-from pushreduce.communication.interface.communicator import Handle
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.engine.worker import Worker
 
 

@@ -7,8 +7,8 @@ and the printed lines rest.
 
 from __future__ import annotations
 
-from pushreduce.communication.interface.communicator import Handle
 from pushreduce.communication.interface.errors import CoordinationError
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.engine.automatic_choice import AutomaticChoice
 from pushreduce.engine.batches.divided import DividedBatches
 from pushreduce.engine.batches.divider import BatchDivider

@@ -11,9 +11,10 @@ from collections.abc import Callable
 
 import torch
 
-from pushreduce.communication.interface.communicator import Communicator, Handle
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.flat import FlatParameters
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.communication.interface.host_copy import HostCopy
 from pushreduce.communication.interface.remedies import remedy
 from pushreduce.engine.guards.parameters import ParameterSample

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import zip_longest
 
 import torch
 
-from pushreduce.communication.interface import chunk_batches
-from pushreduce.communication.interface.communicator import Handle
-from pushreduce.communication.interface.compressed_average import Chunk, CompressedAverage
+from pushreduce.communication.interface.averages import CHUNK_BYTES
+from pushreduce.communication.interface.compressed_average import Batch, CompressedAverage
+from pushreduce.communication.interface.handles import CombinedHandle, Handle
 from pushreduce.communication.interface.host_network import Mesh, Transfer
 from pushreduce.communication.interface.peer_messages import MAX_HOSTS, BadMessageError, decode, encode
+from pushreduce.communication.interface.stages import Hosts, Stages, next_stage
 from pushreduce.communication.interface.staging import Staging, synchronise_stream
 from pushreduce.communication.interface.wire_format import HalfPrecision, WireFormat
+from pushreduce.communication.runtime.stage_threads import in_host_memory
 from pushreduce.communication.runtime.waiting import SingleRankHandle
-from pushreduce.compression.compressors import CombinedHandle
 from pushreduce.engine.membership.roster import Membership
 
 _SMALL_BYTES = 1 << 14
@@ -47,29 +49,21 @@ class _Averages(ABC):
     def average_compressed_async(
         self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
     ) -> Handle:
-        average = CompressedAverage(buffer, name, wire_format, out, self.rank, self.size)
+        average = CompressedAverage(buffer, wire_format, out, Hosts(range(self.size), self.rank))
         if self.size == 1 and not self.compresses_alone:
             for mean, values in Staging(average.device, len(buffer)).pieces(out, buffer, writes=2, creates=1):
                 mean.copy_(values)
                 values.zero_()
         else:
-            on_gpu = average.device.type == "cuda"
-            batches = chunk_batches.batches(average) if on_gpu else list(map(_OnCpu, average.chunks()))
-            for chunk in (chunk for batch in batches for chunk in batch.chunks):
-                chunk.use_memory(torch.zeros(2 * chunk.num_bytes, dtype=torch.uint8, device="cpu"))
-            self._exchange(batches, average)
+            self._exchange(average)
         synchronise_stream(average.device)
-        if average.error is not None:
-            raise average.error
         return SingleRankHandle(out)
 
     @abstractmethod
     def _average_small(self, own: torch.Tensor, out: torch.Tensor) -> Handle: ...
 
     @abstractmethod
-    def _exchange(
-        self, batches: Sequence[chunk_batches.Batch | _OnCpu], average: CompressedAverage
-    ) -> None: ...
+    def _exchange(self, average: CompressedAverage) -> None: ...
 
 
 class Members(_Averages):
@@ -132,7 +126,7 @@ class Members(_Averages):
 
         def complete() -> torch.Tensor:
             rows = own.new_empty(self.size, len(own))
-            self._receive_rows(transfer, rows, with_own=True)
+            self._receive(transfer, dict(enumerate(rows)))
             self._note_delays(transfer)
             mean = sum(rows[1:], rows[0]) / self.size
             means[place] = bytes_of(mean)
@@ -140,38 +134,40 @@ class Members(_Averages):
 
         return CombinedHandle([], complete)
 
-    def _exchange(self, batches: Sequence[chunk_batches.Batch | _OnCpu], average: CompressedAverage) -> None:
-        """Runs both stages of an average. Hosts with any kind of device send the same messages in the same order."""
-        parts = deque[Transfer]()
-        means = deque[Transfer]()
-        for batch in batches:
-            batch.encode()
-            synchronise_stream(average.device)
-            batch.write_parts()
-            for chunk in batch.chunks:
-                rows = enumerate(chunk.outgoing)
-                parts.append(self._start([b"" if rank == self.rank else bytes_of(row) for rank, row in rows]))
-        for batch in batches:
-            for chunk in batch.chunks:
-                transfer = parts.popleft()
-                self._receive_rows(transfer, chunk.incoming)
-                self._note_delays(transfer)
-            batch.reduce()
-            synchronise_stream(average.device)
-            means.extend(self._start([bytes_of(mean)] * self.size) for mean in batch.write_means())
-        for batch in batches:
-            for chunk in batch.chunks:
-                self.means += self._receive_rows(means.popleft(), chunk.outgoing)
-            batch.decode()
+    def _exchange(self, average: CompressedAverage) -> None:
+        def deliver(batch: Batch, messages: torch.Tensor) -> None:
+            self.means += map(bytes_of, messages.cpu().view(-1).split(CHUNK_BYTES))
+            average.write_mean(batch, messages)
 
-    def _receive_rows(self, transfer: Transfer, rows: torch.Tensor, *, with_own: bool = False) -> list[bytes]:
+        # The lanes take turns, so that all hosts send their messages in the same order.
+        deque(
+            zip_longest(*(self._sending(lane, average.device) for lane in average.lanes(deliver))), maxlen=0
+        )
+
+    def _sending(self, stages: Stages, device: torch.device) -> Iterator[None]:
+        """Runs stages, and yields whenever one has left."""
+        while (stage := next_stage(stages, device)) is not None:
+            with in_host_memory(stage) as staged:
+                # A mesh takes no long messages. Every host sends or receives the first part, which is the longest.
+                longest = max(map(len, [*staged.sends.values(), *staged.receives.values()]), default=0)
+                pieces = [slice(start, start + CHUNK_BYTES) for start in range(0, longest, CHUNK_BYTES)]
+                sends = [staged.sends.get(rank) for rank in range(self.size)]
+                transfers = [
+                    self._start([b"" if each is None else bytes_of(each[piece]) for each in sends])
+                    for piece in pieces
+                ]
+                yield
+                for piece, transfer in zip(pieces, transfers, strict=True):
+                    self._receive(transfer, {rank: each[piece] for rank, each in staged.receives.items()})
+                    if stage.label.startswith("parts"):  # A mean also waits for the other hosts' parts.
+                        self._note_delays(transfer)
+
+    def _receive(self, transfer: Transfer, by_rank: Mapping[int, torch.Tensor]) -> None:
         received = self._result(transfer)
         transfer.received = []
-        for rank, (row, data) in enumerate(zip(rows, received, strict=True)):
-            if with_own or rank != self.rank:
-                with self._checking(rank):
-                    fill(row, data)
-        return received
+        for rank, vector in by_rank.items():
+            with self._checking(rank):
+                fill(vector, received[rank])
 
     def _note_delays(self, transfer: Transfer) -> None:
         self.delays = list(map(max, self.delays, transfer.delays, strict=False))
@@ -203,32 +199,13 @@ class Replay(_Averages):
         fill(mean, next(self._means, b""))
         return SingleRankHandle(out.copy_(mean))
 
-    def _exchange(self, batches: Sequence[chunk_batches.Batch | _OnCpu], average: CompressedAverage) -> None:
-        for batch in batches:
-            for chunk in batch.chunks:
-                for row in (chunk.incoming[0], *chunk.outgoing[1:]):
-                    fill(row, next(self._means, b""))
-            batch.decode()
-        if average.error is not None:
-            raise BadMessageError("a round with a wrong checksum")
-
-
-class _OnCpu:
-    """A chunk on the CPU, with the methods of a GPU's batch."""
-
-    def __init__(self, chunk: Chunk) -> None:
-        self.chunks = [chunk]
-        self.encode = chunk.encode
-        self.decode = chunk.decode
-
-    def write_parts(self) -> None:
-        """Does nothing, because `encode` has written them."""
-
-    def reduce(self) -> None:
-        self._mean = self.chunks[0].reduce()
-
-    def write_means(self) -> list[torch.Tensor]:
-        return [self._mean]
+    @torch.inference_mode()  # Only this mode may write to tensors that were created in it.
+    def _exchange(self, average: CompressedAverage) -> None:
+        for batch in average.batches:
+            messages = torch.empty(average.shape_of_mean(batch), dtype=torch.uint8, device="cpu")
+            for piece in messages.view(-1).split(CHUNK_BYTES):
+                fill(piece, next(self._means, b""))
+            average.write_mean(batch, messages)
 
 
 def bytes_of(vector: torch.Tensor) -> bytes:

@@ -18,8 +18,8 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 
 from pushreduce import torch_private
 from pushreduce.communication.interface.averaging import Averaging
-from pushreduce.communication.interface.communicator import Handle
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.communication.interface.stages import Notifying
 from pushreduce.compression.bit_chooser import BitChooser
 from pushreduce.compression.buckets import GradientBuckets

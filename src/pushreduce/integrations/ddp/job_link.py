@@ -11,7 +11,7 @@ import torch.distributed as dist
 
 from pushreduce.algorithms.auto.explanation import same_as
 from pushreduce.communication.interface.averaging import Averaging
-from pushreduce.communication.interface.communicator import Handle
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.communication.runtime import launch
 from pushreduce.communication.torch_distributed.group_averaging import GroupAveraging
 from pushreduce.compression.bit_chooser import BitChooser

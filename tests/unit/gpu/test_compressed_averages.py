@@ -1,82 +1,86 @@
-"""The torch backend's compressed averages on fake GPUs: their results, messages, kernels, waits and memory."""
+"""Compressed averages on fake GPUs: their results, messages, kernels and memory."""
 
-from collections import defaultdict, deque
-from contextlib import nullcontext
+from itertools import chain, zip_longest
 from types import SimpleNamespace
-from unittest.mock import patch
 
 import numpy as np
 import pytest
 import torch
-from fake_device import CUDA, is_on_gpu, run_on_fake_gpus
+from fake_device import CUDA, run_on_fake_gpus
 from slow_cases import slow
 
 from pushreduce.algorithms.oracles import compressed as oracle
-from pushreduce.communication.interface import chunk_batches, compressed_average
+from pushreduce.communication.interface import compressed_average
+from pushreduce.communication.interface.averaging import Averaging
 from pushreduce.communication.interface.compressed_average import CompressedAverage
-from pushreduce.communication.interface.wire_format import WireFormat
+from pushreduce.communication.interface.deferred_mean import DeferredMean
+from pushreduce.communication.interface.stages import Hosts, next_stage
+from pushreduce.communication.runtime.stage_threads import in_host_memory
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.communication.torch_distributed.operations import Operation, Runner
 from pushreduce.compression.formats import format_named
 
 
-class Gloo:
-    """Point-to-point messages between simulated ranks, which are matched by tag and order."""
+class InTurns(Averaging):
+    """Runs the lanes on their own rank, whose GPU then sees all the work. The simulator would run them beside it."""
 
-    def __init__(self, communicator, posted, damages):
-        self._communicator, self._posted, self._damages = communicator, posted, damages
-        self.rank, self.size, self.sent = lambda: communicator.rank, lambda: communicator.size, []
+    average_async = None
 
-    def send(self, tensors, to, tag):
-        assert not is_on_gpu(tensors[0])
-        message = tensors[0].numpy().copy()
-        message.view("uint8")[0] ^= self._damages and self.rank() == 1 and not self.sent
-        self.sent.append(message.tobytes())
-        self._match((self.rank(), to, tag), "send", "recv").append(message)
-        return SimpleNamespace(wait=lambda timeout: None)
+    def __init__(self, communicator):
+        self._communicator, self._lanes = communicator, []
+        self.rank, self.size = communicator.rank, communicator.size
+        self.sums_within_hosts = self.hosts.count < self.size
+        self.between_hosts = []
 
-    def recv(self, tensors, source, tag):
-        slot = self._match((source, self.rank(), tag), "recv", "send")
+    @property
+    def hosts(self):
+        return self._communicator.hosts
 
-        def wait(timeout):
-            while not slot:
-                self._communicator.wait_until(lambda: bool(slot), 1.0)
-            tensors[0].numpy()[:] = slot[0]
+    def run_stages_async(self, values, name, stages):
+        self._lanes.append(self._sending(name, stages, values.device))
+        # Lanes can only take turns if all ranks have the same stages.
+        together = chain if self.sums_within_hosts else zip_longest
+        return SimpleNamespace(wait=lambda: list(together(*self._lanes)))
 
-        return SimpleNamespace(wait=wait)
+    def _sending(self, name, stages, device):
+        while (stage := next_stage(stages, device)) is not None:
+            with in_host_memory(stage) as staged:
+                if not stage.is_within_host:
+                    self.between_hosts.append([each.numpy().tobytes() for each in staged.sends.values()])
+                handle = self._communicator.run_stages_async(
+                    torch.empty(0), name + stage.label, iter([staged])
+                )
+                yield
+                handle.wait()
 
-    def _match(self, key, own, other):
-        if self._posted[key, other]:
-            return self._posted[key, other].popleft()
-        self._posted[key, own].append(slot := [])
-        return slot
 
-
-def average(values, wire_format, device=CUDA, *, damages=False, is_pinned=False):
+def average(values, wire_format, device=CUDA, *, is_pinned=False, is_deferred=False, ranks_per_host=1):
     """Averages the rows of `values`, and returns each rank's results and costs."""
-    posted = defaultdict(deque)
 
     def body(communicator, gpu):
         residual = values[communicator.rank].to(device, copy=True)
-        mean, gloo = torch.empty_like(residual), Gloo(communicator, posted, damages)
+        ranks, mean, deferred = InTurns(communicator), torch.empty_like(residual), DeferredMean()
         if is_pinned:
             residual, mean = residual.pin_memory(), mean.pin_memory()
-        compressed = CompressedAverage(residual, "x", wire_format, mean, communicator.rank, communicator.size)
-        operation, before = Operation("x", "compressed average", residual, mean, compressed), gpu.num_bytes
+        before = gpu.num_bytes
         with gpu.step():
-            Runner(gloo, lambda device: pytest.fail("NCCL was started")).run([operation])
+            if is_deferred:
+                ranks.average_deferred_async(residual, "x", wire_format, deferred).wait()
+            else:
+                ranks.average_compressed_async(residual, "x", wire_format, out=mean).wait()
+            torch.cuda.synchronize()
+        costs = {
+            "launches": gpu.num_launches,
+            "waits": gpu.waits[0].total(),
+            "extra_bytes": gpu.peak_bytes - before,
+        }
+        errors = residual.cpu().clone()
+        deferred.write()
+        sent = sorted(message for sends in ranks.between_hosts for message in sends)
         return SimpleNamespace(
-            launches=gpu.num_launches,
-            waits=gpu.waits[0].total(),
-            extra_bytes=gpu.peak_bytes - before,
-            mean=mean.cpu(),
-            residual=residual.cpu(),
-            sent=sorted(gloo.sent),
-            failure=operation.failure,
+            **costs, mean=(residual if is_deferred else mean).cpu(), residual=errors, sent=sent
         )
 
-    with patch.object(torch, "inference_mode", nullcontext):  # Simulated ranks cannot wait in that mode.
-        return run_on_fake_gpus(SimulatedCluster(len(values)), body)
+    return run_on_fake_gpus(SimulatedCluster(len(values), ranks_per_host=ranks_per_host), body)
 
 
 def normal(*shape, dtype=torch.float64):
@@ -87,8 +91,8 @@ def normal(*shape, dtype=torch.float64):
 def small_batches(monkeypatch):
     monkeypatch.setattr(compressed_average, "_MAX_CHUNK_ELEMENTS", 2048)
     monkeypatch.setattr(oracle, "_CHUNK_ELEMENTS", 2048)
-    monkeypatch.setattr(chunk_batches, "_MIN_ELEMENTS", 4097)
-    monkeypatch.setattr(chunk_batches, "NUM_LANES", 2)
+    monkeypatch.setattr(compressed_average, "_NUM_BATCHES", 3)
+    monkeypatch.setattr(compressed_average, "BYTES_IN_FLIGHT", 1)
 
 
 @pytest.mark.usefixtures("small_batches")
@@ -108,32 +112,35 @@ def test_the_results_are_the_oracles(name, size, length):
     mean, errors = oracle.compressed_mean(values.numpy(), name)
     results = average(values, format_named(name))
     for result, error in zip(results, errors, strict=True):
-        assert result.failure is None
         assert torch.equal(result.mean, results[0].mean)
         np.testing.assert_allclose(result.mean, mean, rtol=0, atol=1e-6)
         np.testing.assert_allclose(result.residual, error, rtol=0, atol=1e-6)
 
 
-class Reversed(WireFormat):
-    """A user's format, whose payloads cannot be cut into blocks."""
-
-    name = "reversed"
-
-    def num_bytes(self, num_elements):
-        return 4 * num_elements
-
-    def encode(self, values, payload):
-        payload.view(torch.float32).copy_(values.flip(0))
-
-    def decode(self, payload, out, *, alpha=None):
-        values = payload.view(torch.float32).flip(0)
-        out.copy_(values if alpha is None else out + alpha * values)
+@pytest.mark.usefixtures("small_batches")
+@pytest.mark.slow_except("4bit-5-gpu", "bfloat16-4-deferred")
+@pytest.mark.parametrize(
+    ("name", "num_ranks", "place"),
+    [("3bit:hadamard", 7, "cpu"), ("4bit", 5, "gpu"), ("bfloat16", 4, "deferred"), ("8bit", 6, "pinned")],
+)
+def test_hosts_average_their_sums_as_the_oracle_does_and_no_error_is_lost(name, num_ranks, place):
+    values = normal(num_ranks, 14_500)
+    sums = torch.stack([each.sum(0) for each in values.split(3)])
+    expected, _ = oracle.compressed_mean(sums.numpy() * len(sums) / num_ranks, name)
+    device = "cpu" if place in ("cpu", "pinned") else CUDA
+    options = {"is_pinned": place == "pinned", "is_deferred": place == "deferred", "ranks_per_host": 3}
+    results = average(values, format_named(name), device, **options)
+    assert all(result.mean.equal(results[0].mean) for result in results)
+    np.testing.assert_allclose(results[0].mean, expected, atol=1e-6)
+    torch.testing.assert_close(
+        num_ranks * results[0].mean + sum(each.residual for each in results), values.sum(0)
+    )
+    of_first_host = [message for result in results[:3] for message in result.sent]
+    assert sum(map(len, of_first_host)) == sum(map(len, average(sums, format_named(name), "cpu")[0].sent))
 
 
 @pytest.mark.usefixtures("small_batches")
-@pytest.mark.parametrize(
-    "wire_format", [format_named("2bit"), format_named("topk:0.1", counts_senders=True), Reversed()]
-)
+@pytest.mark.parametrize("wire_format", [format_named("2bit"), format_named("topk:0.1", counts_senders=True)])
 def test_a_gpu_sends_the_messages_of_a_cpu(wire_format):
     on_gpus, on_cpus = (average(normal(2, 4500), wire_format, device) for device in (CUDA, "cpu"))
     for on_gpu, on_cpu in zip(on_gpus, on_cpus, strict=True):
@@ -167,27 +174,19 @@ def test_a_gpu_encodes_values_in_pinned_memory():
         assert torch.equal(staged.residual, expected.residual)
 
 
-def test_a_damaged_part_is_an_error_on_all_ranks():
-    for result in average(normal(3, 1000), format_named("8bit"), damages=True):
-        assert "has a wrong checksum" in str(result.failure)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [2, slow(3), slow(4)])
 def test_the_costs_of_a_billion_parameters(size, monkeypatch):
-    """All sizes shrink by one factor, which keeps the number of batches. Longer chunks only save the host work."""
+    """All sizes shrink by one factor, which keeps the number of batches."""
     wire_format, factor = format_named("2bit:hadamard"), 1024
 
     def num_batches(length):
         vectors = [torch.empty(length, device="meta") for _ in range(2)]
-        return len(
-            chunk_batches.batches(CompressedAverage(vectors[0], "x", wire_format, vectors[1], 0, size))
-        )
+        return len(CompressedAverage(vectors[0], wire_format, vectors[1], Hosts(range(size), 0)).batches)
 
     at_full_size = num_batches(10**9)
-    monkeypatch.setattr(compressed_average, "_MAX_CHUNK_ELEMENTS", 10 * (1 << 22) // factor)
-    for limit in ("_MIN_ELEMENTS", "_MAX_ELEMENTS"):
-        monkeypatch.setattr(chunk_batches, limit, getattr(chunk_batches, limit) // factor)
+    for limit in ("_MAX_CHUNK_ELEMENTS", "_MAX_BATCH_ELEMENTS", "BYTES_IN_FLIGHT"):
+        monkeypatch.setattr(compressed_average, limit, getattr(compressed_average, limit) // factor)
     assert num_batches(10**9 // factor) == at_full_size
     values = normal(size, 10**9 // factor, dtype=torch.float32)
     for result in average(values, wire_format):
@@ -220,6 +219,6 @@ def test_keeping_only_some_errors_changes_neither_them_nor_the_messages(
     expected = average(values, whole, device, is_pinned=is_pinned)
     results = average(values, whole.with_errors_of(np.array(blocks, np.int64)), device, is_pinned=is_pinned)
     for result, its in zip(results, expected, strict=True):
-        assert (result.sent, result.failure) == (its.sent, None)
+        assert result.sent == its.sent
         assert torch.equal(result.mean, its.mean)
         assert torch.equal(result.residual[places], its.residual[places])
