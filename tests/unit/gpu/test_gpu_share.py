@@ -57,13 +57,13 @@ PCIE_BYTES_PER_SECOND, MEMORY_BYTES_PER_SECOND, KERNEL_SECONDS = 25e9, 1.5e12, 5
 WHITENING_SECONDS_PER_WEIGHT = 4 * 128 / 15e12
 GPUS_PER_SHARDED_HOST = 8
 EXPECTED = [
-    "| 124 M, state on the GPU | 1 | 0 | 3,500 | 0 | 93 % (93 %) | 98 % (98 %) |",
-    "| 124 M, offloading | 76 | 4 | 6,200 | 0 | 91 % (77 %) | 97 % (91 %) |",
-    "| 124 M, join | 76 | 4 | 6,000 | 0 | 91 % (91 %) | 97 % (97 %) |",
+    "| 124 M, state on the GPU | 0 | 0 | 5,300 | 0 | 92 % (92 %) | 97 % (97 %) |",
+    "| 124 M, offloading | 75 | 4 | 6,300 | 0 | 91 % (76 %) | 97 % (91 %) |",
+    "| 124 M, join | 77 | 4 | 6,000 | 0 | 91 % (91 %) | 97 % (97 %) |",
     "| 124 M in odd sizes, join | 80 | 4 | 6,800 | 0 | 90 % (90 %) | 96 % (96 %) |",
-    "| 1 B, state on the GPU | 1 | 0 | 11,100 | 0 | 94 % (94 %) | 98 % (98 %) |",
-    "| 1 B, offloading | 61 | 4 | 11,700 | 0 | 93 % (82 %) | 98 % (93 %) |",
-    "| 1 B, join | 58 | 4 | 11,000 | 0 | 94 % (94 %) | 98 % (98 %) |",
+    "| 1 B, state on the GPU | 0 | 0 | 12,000 | 0 | 95 % (95 %) | 98 % (98 %) |",
+    "| 1 B, offloading | 60 | 4 | 12,600 | 0 | 93 % (82 %) | 98 % (93 %) |",
+    "| 1 B, join | 65 | 4 | 12,900 | 0 | 93 % (93 %) | 98 % (98 %) |",
     "| 8 B, FSDP2 | 83 | 10 | 56,300 | 4 | 91 % (81 %) | 97 % (93 %) |",
 ]
 """The case, the bytes copied per weight, those that a step waits for, the kernels, the waits per step, and the shares
@@ -195,7 +195,6 @@ def test_the_calculated_share_of_a_gpus_time(model_name, mode, monkeypatch):
         *(f"{100 * early:.0f} % ({100 * late:.0f} %)" for early, late in (shares[:2], shares[2:])),
     )
     print(row := f"| {' | '.join(cells)} |")
-    # These are the checksums of the messages, which here are far shorter than the rows to which they are padded.
-    assert work["all"]["cpu_elements"] < 3 * num_weights
+    assert work["all"]["cpu_elements"] < 0.1 * num_weights
     assert shares[0] >= 0.9 or model_name == ODD
     assert row in EXPECTED

@@ -68,7 +68,8 @@ class Letter(Struct, frozen=True, array_like=True, tag=2):
 
     address: Label
     number: Count
-    data: bytes
+    data: memoryview
+    """Unlike bytes, this is decoded without a copy."""
 
 
 class Receipt(Struct, frozen=True, array_like=True, tag=3):

@@ -91,7 +91,7 @@ class EncryptedNetwork(HostNetwork):
         self._departed: frozenset[str] = frozenset()
         self._meshes: dict[str, _Mesh] = {}
         self._channels: dict[tuple[str, Lane], Channel] = {}
-        self.deliver: Callable[[str, bytes], None] = lambda *_: None
+        self.deliver: Callable[[str, memoryview], None] = lambda *_: None
         """The callback that gets the address and the data of each letter. It runs on the event loop."""
         self._failed: deque[str] = deque(maxlen=16)
         self._is_update_due = self._is_closed = False

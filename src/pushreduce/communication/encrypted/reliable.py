@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Buffer, Callable
 
 from pushreduce.communication.encrypted.messages import Letter, Receipt
 
@@ -50,8 +50,8 @@ class Channel:
             self._has_room.clear()
             await self._has_room.wait()
 
-    def send(self, address: str, data: bytes) -> None:
-        letter = Letter(address, self._num_sent, data)
+    def send(self, address: str, data: Buffer) -> None:
+        letter = Letter(address, self._num_sent, memoryview(data))
         self._num_sent += 1
         self._kept.append(letter)
         self._kept_bytes += _size_of(letter)
@@ -88,7 +88,7 @@ class Channel:
 
     def blank(self) -> None:
         """Frees the contents of the kept messages, which nobody needs any more. Their numbers must still arrive."""
-        self._kept = deque(Letter("", letter.number, b"") for letter in self._kept)
+        self._kept = deque(Letter("", letter.number, memoryview(b"")) for letter in self._kept)
         self._kept_bytes = sum(map(_size_of, self._kept))
 
 

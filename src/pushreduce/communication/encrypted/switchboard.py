@@ -9,7 +9,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -93,7 +93,7 @@ class Switchboard:
         self._receive_letter: Callable[[int, bytes], None] | None = None
         self._writers: dict[str, asyncio.Transport] = {}
         self._transports: list[asyncio.Transport] = []
-        self._early: defaultdict[str, list[bytes | bytearray]] = defaultdict(list)
+        self._early: defaultdict[str, list[bytes | bytearray | memoryview]] = defaultdict(list)
         """The messages to ranks that have yet to connect. Under `--ddp`, they start after the rendezvous."""
         accept = partial(_RankConnection, self._serve, network.give_up)
         self._server = streams.run(streams.event_loop().create_unix_server(accept, path))
@@ -158,13 +158,12 @@ class Switchboard:
                 self._deliver(worker.address(line), data)
             else:
                 channel = self._network.channel_to(worker.host, _LANES[line])
-                # A bytearray is encoded like bytes, so it need not be copied.
-                channel.send(worker.address(line), cast(bytes, data))
+                channel.send(worker.address(line), data)
                 if channel.is_full:
                     transport.pause_reading()
                     self._network.spawn(_resume_with_room(transport, channel))
 
-    def _deliver(self, address: str, data: bytes | bytearray) -> None:
+    def _deliver(self, address: str, data: bytes | bytearray | memoryview) -> None:
         writer = self._writers.get(address)
         if writer is None and self._receive_letter and address.startswith(self._agent_address):
             self._receive_letter(int(address.removeprefix(self._agent_address)), bytes(data))

@@ -18,7 +18,7 @@ from typing import Protocol
 import torch
 
 from pushreduce.communication.interface.stages import Hosts, Stage, Stages
-from pushreduce.communication.interface.wire_format import tiles
+from pushreduce.communication.interface.wire_format import scratch, tiles
 
 type Ranges = Sequence[tuple[int, int]]
 
@@ -170,5 +170,8 @@ class _PlainCodec:
         dtype = torch.promote_types(self._dtype, torch.float32)
         for each, records in zip(self._ranges, messages.split(self._sizes, 1), strict=True):
             for tile in tiles(out[each]):
-                total = records.view(self._dtype)[:, tile].sum(0, dtype=dtype)
+                first, *others = records.view(self._dtype)[:, tile]
+                total = scratch("total", first, dtype=dtype).copy_(first)
+                for values in others:
+                    total.add_(scratch("widened", total).copy_(values))
                 torch.mul(total, factor / self._scale, out=out[each][tile])

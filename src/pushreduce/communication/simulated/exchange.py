@@ -245,25 +245,24 @@ class StagesHandle:
         self._key = key
         self._values = values
         self._stages = stages
-        self._release = release
+        self._release = cache(release)
         self._polling = _Polling()
         self._current: tuple[Exchange, int, CollectiveOperation] | None = None
         self._advance()
         self._begun = torch.cuda.current_stream(values.device).record_event() if values.is_cuda else None
-        self._end = cache(self._see_end)
 
     def done(self) -> bool:
         if self._current is not None:
             self._polling.poll(*self._current[:2])
         if self._current is None:
-            self._end()
+            self._see_end()
         return self._current is None
 
     def wait(self) -> torch.Tensor:
         while self._current is not None:
             part, place, meeting = self._current
             part.wait(place, meeting)
-        self._end()
+        self._see_end()
         return self._values
 
     def _see_end(self) -> None:

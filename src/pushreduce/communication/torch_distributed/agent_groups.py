@@ -29,9 +29,9 @@ _PIECE = struct.Struct("<12sQQ")
 """A piece begins with its stream, the number of its message in that stream, and that message's length."""
 _PIECE_BYTES = 1 << 18
 """A relay passes on only whole pieces, so long ones would leave its second link idle."""
-_LONGEST_PIECE_BYTES = 1 << 20
-_PIECES_PER_SECOND = 256
-"""Pieces grow where there would be more of them than this, because each costs the agents CPU time."""
+_LONGEST_PIECE_BYTES = 1 << 21
+_PIECES_PER_SECOND, _PIECES_PER_MESSAGE = 128, 8
+"""Pieces grow where there would be more of them than this, because each costs the agents a millisecond of CPU time."""
 _SHORT_TENSOR_BYTES = 1 << 13
 _SHORT_OBJECT_BYTES = 1 << 16
 """All ranks wait for objects such as a trainer's logged values, so these must not queue behind the gradients."""
@@ -158,7 +158,10 @@ class AgentGroups:
             now = time.monotonic()
             bytes_per_second *= math.exp(counted_at - now)
             counted_at = now
-            write(min(max(int(bytes_per_second / _PIECES_PER_SECOND), _PIECE_BYTES), _LONGEST_PIECE_BYTES))
+            piece_bytes = max(
+                bytes_per_second / _PIECES_PER_SECOND, num_bytes / _PIECES_PER_MESSAGE, _PIECE_BYTES
+            )
+            write(min(math.ceil(piece_bytes), _LONGEST_PIECE_BYTES))
             bytes_per_second += num_bytes
             del write  # It would keep the tensor alive until the next message.
 

@@ -108,7 +108,7 @@ def decode(records: torch.Tensor, matrix: Matrix, bits: int, factor: float, out:
         total = mean.new_zeros(mean[rows].shape, dtype=torch.float32)
         for fields, right, own_scales in zip(senders, rights, scales, strict=True):
             total.add_(_decoded(_rows_of(fields, rows), right, own_scales, bits))
-        mean[rows] = total.mul_(factor)
+        torch.mul(total, factor, out=mean[rows])
 
 
 def _find_directions(
