@@ -53,6 +53,11 @@ from pushreduce.integrations.ddp.request import RankPosition, RankRequest
 from pushreduce.integrations.run import UNATTACHED, with_startup_folder
 from pushreduce.settings.section import BAD_INPUT
 
+_KEPT_HEAP = {"MALLOC_TRIM_THRESHOLD_": str(512 << 20), "MALLOC_MMAP_THRESHOLD_": str(32 << 20)}
+"""Keeps glibc from returning a CPU's activations to the system after every step, and faulting them in again.
+
+Setting the first threshold stops the second from growing by itself, so that gets the highest value that it could reach.
+"""
 _LAUNCHER_VARIABLES = (
     "RANK",
     "WORLD_SIZE",
@@ -271,7 +276,7 @@ class Script:
         variables[AGENT_VARIABLE] = msgspec.json.encode(assignment).decode()
         if options.num_ranks > 1:
             variables.setdefault("OMP_NUM_THREADS", str(max(_num_usable_cores() // options.num_ranks, 1)))
-        return with_startup_folder(variables)
+        return with_startup_folder(_KEPT_HEAP | variables)
 
     def _start(self, variables: dict[str, str]) -> None:
         """Starts the process of the next local rank, with `variables` as its environment.
