@@ -23,7 +23,7 @@ def trained_in(model: nn.Module) -> list[nn.Parameter]:
 
 
 def build(name: str, device: torch.device) -> Job:
-    """Returns one of the jobs of `TITLES`, or for "tiny" one that tries the script on a CPU."""
+    """Returns one of the jobs of `TITLES`."""
     torch.manual_seed(0)
     with device:
         return _resnet() if name == "resnet50" else _language_model(name)
@@ -52,10 +52,6 @@ def _language_model(name: str) -> Job:
         tie_word_embeddings=True,
     )
     config, batch = {
-        "tiny": (
-            GPT2Config(vocab_size=256, n_embd=32, n_layer=1, n_head=1, bos_token_id=0, eos_token_id=0),
-            (2, 8),
-        ),
         "gpt2": (GPT2Config(vocab_size=50304), (16, 1024)),
         "llama": (llama, (16, 1024)),
         "lora": (llama, (4, 1024)),

@@ -29,7 +29,7 @@ class Mirror(dist.ProcessGroup):
         self.bytes_per_second = float("inf")
         self.bytes_sent = 0
         self._device = device
-        self._stream = torch.cuda.Stream(device, priority=-1) if device.type == "cuda" else None
+        self._stream = torch.cuda.Stream(device, priority=-1)
         self._pending: dict[str, torch.Tensor] = {}
 
     def getBackendName(self) -> str:  # noqa: N802

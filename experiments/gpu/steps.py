@@ -51,12 +51,11 @@ def _wrapped(model: nn.Module, variant: str) -> nn.Module:
 
 
 def _seconds_per_step(step: Callable[[], None], count: int) -> float:
-    wait = torch.cuda.synchronize if torch.cuda.is_available() else lambda: None
-    wait()
+    torch.cuda.synchronize()
     began_at = time.perf_counter()
     for _ in range(count):
         step()
-    wait()
+    torch.cuda.synchronize()
     return (time.perf_counter() - began_at) / count
 
 
@@ -110,22 +109,23 @@ def _table(rows: Sequence[dict[str, str]]) -> str:
     for job, variant in dict.fromkeys((row["job"], row["variant"]) for row in rows):
         own = [row for row in rows if (row["job"], row["variant"]) == (job, variant)]
         cells = [*map(_cell, own), *[""] * (len(_GIGABITS) - len(own))]
-        lines.append([jobs.TITLES.get(job, job), f"`{variant}`", f"{float(own[0]['bits']):.1f}", *cells])
+        lines.append([jobs.TITLES[job], f"`{variant}`", f"{float(own[0]['bits']):.1f}", *cells])
     return markdown_table(["Job", "Variant", "Bits per weight", "Unlimited", "10 Gbit/s", "1 Gbit/s"], lines)
 
 
 def main() -> None:
     parser = own_results.argument_parser(__doc__)
-    parser.add_argument("--jobs", nargs="*", choices=[*jobs.TITLES, "tiny"], default=list(jobs.TITLES))
+    parser.add_argument("--jobs", nargs="*", choices=list(jobs.TITLES), default=list(jobs.TITLES))
     parser.add_argument(
         "--variants", nargs="+", default="alone ddp float16 powersgd:128 ours:4 ours:2".split()
     )
     parser.add_argument("--profile", action="store_true", help="list the kernels of a step")
     arguments = parser.parse_args()
-    device = torch.device("cuda", 0) if torch.cuda.is_available() else torch.device("cpu")
+    if not torch.cuda.is_available():
+        raise SystemExit("this experiment needs a GPU")
+    device = torch.device("cuda", 0)
     link = mirror.start(device)
-    if device.type == "cuda":
-        mirror.cycles_per_second()
+    mirror.cycles_per_second()
     with own_results.beside(HERE, ["steps.csv", "steps.md"], publish=arguments.publish) as folder:
         for name in arguments.jobs:
             job = jobs.build(name, device)

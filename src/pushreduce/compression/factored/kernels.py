@@ -262,6 +262,17 @@ def _orthonormalising(gram, rank):
 
 
 @triton.jit
+def _write_factor(memory, entry, first_line, length, units, message, field):
+    """Writes a thin factor from the scratch memory to the message, in whole multiples of its directions' units."""
+    count = _int(entry, length)
+    for first in range(0, count, LINES):
+        lines = first + tl.arange(0, LINES)
+        values = tl.load(_thin(memory, entry, first_line, lines), (lines < count)[:, None], 0.0)
+        places, exists = _factor(message, entry, field, length, lines)
+        tl.store(places, tl.floor(values / units[None, :] + 0.5).to(tl.int8), exists)
+
+
+@triton.jit
 def round_left(table, basis, gains, message):
     """Orthonormalises one matrix's basis, and writes it as L. `gains` gets the squares of its units."""
     entry = table + NUM_ENTRIES * tl.program_id(0)
@@ -283,11 +294,7 @@ def round_left(table, basis, gains, message):
         tl.debug_barrier()
     units = tl.maximum(largest / 127, 1e-15)
     tl.store(gains + RANK * tl.program_id(0) + directions, units * units)
-    for first in range(0, num_rows, LINES):
-        rows = first + tl.arange(0, LINES)
-        lines = tl.load(_thin(basis, entry, FIRST_ROW, rows), (rows < num_rows)[:, None], 0.0)
-        places, exists = _factor(message, entry, LEFT, ROWS, rows)
-        tl.store(places, tl.floor(lines / units[None, :] + 0.5).to(tl.int8), exists)
+    _write_factor(basis, entry, FIRST_ROW, ROWS, units, message, LEFT)
 
 
 @triton.jit
@@ -319,11 +326,7 @@ def round_right(table, right, message):
     tl.store(
         _field(message, entry, UNITS, tl.float32) + directions, units, directions < _int(entry, OWN_RANK)
     )
-    for first in range(0, num_columns, LINES):
-        columns = first + tl.arange(0, LINES)
-        lines = tl.load(_thin(right, entry, FIRST_COLUMN, columns), (columns < num_columns)[:, None], 0.0)
-        places, exists = _factor(message, entry, RIGHT, COLUMNS, columns)
-        tl.store(places, tl.floor(lines / units[None, :] + 0.5).to(tl.int8), exists)
+    _write_factor(right, entry, FIRST_COLUMN, COLUMNS, units, message, RIGHT)
 
 
 @triton.jit
