@@ -227,8 +227,6 @@ class BitChooser:
         if self.bits <= EARLY_BITS:
             num_rounds = math.ceil(_SECONDS_OF_CLOSE_TRIAL / max(times.computing + times.waiting, 1e-9))
             self._lap_rounds = min(max(num_rounds, _ROUNDS_OF_TRIAL), _MAX_ROUNDS_OF_TRIAL)
-        if times.waiting > min(self._waits.values(), default=math.inf) + times.computing:
-            self._lap_rounds = 1  # If the next round is as slow, this was neither a warm-up nor noise.
         wait_for_link = min(times.waiting, self._transfer(self.bits))
         if wait_for_link <= max(times.computing / 2, 10 * _NEGLIGIBLE_SECONDS):
             return

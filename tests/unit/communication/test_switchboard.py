@@ -81,7 +81,7 @@ def test_a_full_window_holds_the_rank_back_and_a_new_link_loses_nothing(ranks, m
             until(lambda: channel.is_full, sender.host)
             sender.group.send([torch.ones(1)], 1, 1)
             receiver.group.recv([short := torch.zeros(1)], 0, 1).wait()
-            assert (short.item(), channel._num_sent, sending.done()) == (1.0, 4, False)
+            assert (short.item(), channel._num_sent, sending.done()) == (1.0, 2, False)
         link = sender.host._neighbours.link_to(receiver.host.name)
         streams.event_loop().call_soon_threadsafe(link.has_ended.set)
         receiver.group.recv([target], 0, 0).wait()

@@ -72,7 +72,7 @@ def bucket_of(rank, index, parameter):
     [
         (compression_named("none"), {torch.float32}, 1e-6),
         (compression_named("auto"), {torch.float32}, 1e-6),
-        (compression_named("bfloat16"), {torch.uint8, torch.float32}, 0.01),
+        (compression_named("bfloat16"), {torch.bfloat16, torch.float32}, 0.01),
         (compression_of_width(16), {torch.uint8}, 0.01),
         (compression_of_width(4), {torch.uint8}, 0.2),
     ],

@@ -7,7 +7,7 @@ SEGMENT_BYTES = 16 * 1024 * 1024
 """Larger all-reduces are split into segments of this size, so that MPI's internal buffers stay small."""
 
 CHUNK_BYTES = 2 * 1024 * 1024
-"""An average that consists of point-to-point messages is pipelined in chunks of this size."""
+"""An average that consists of point-to-point messages is divided into chunks of this size."""
 
 BYTES_IN_FLIGHT = 8 * CHUNK_BYTES
 """The size of the chunks that may be in flight together. It has to exceed what a link carries in a round trip."""

@@ -98,11 +98,25 @@ class Averaging(ABC):
     def _start_lanes(self, average: CompressedAverage, name: str, deliver: Deliver) -> Handle:
         # A backend learns the device and the length from this vector, which takes no memory.
         like = torch.empty((), dtype=average.dtype, device=average.device).expand(len(average.out))
-        handles = [
-            self.run_stages_async(like, f"{name} lane {number}" if number else name, lane)
-            for number, lane in enumerate(average.lanes(deliver))
-        ]
-        return CombinedHandle(handles, lambda: average.out)
+        form = f"{average.format.name} average"
+        lanes = average.lanes(deliver)
+        names = [f"{name} lane {number}" if number else name for number in range(len(lanes))]
+        handles = [self._run_lane(like, own, form, lane) for own, lane in zip(names, lanes, strict=True)]
+        return _Lanes(handles, lambda: average.out)
+
+    def _run_lane(self, like: torch.Tensor, name: str, form: str, stages: Stages) -> Handle:
+        """Starts stages that must run side by side with others. They never meet those of another `form` or length."""
+        return self.run_stages_async(like, f"{name} ({form} of {len(like)})", stages)
+
+
+class _Lanes(CombinedHandle):
+    """The lanes of an average. The others may never end once one has failed, so `done` raises its error."""
+
+    def done(self) -> bool:
+        ended = [handle for handle in self._handles if handle.done()]
+        for handle in ended:
+            handle.wait()
+        return len(ended) == len(self._handles)
 
 
 def _overlap(first: torch.Tensor, second: torch.Tensor) -> bool:

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain, pairwise
+from math import prod
 from typing import NamedTuple
 
 import numpy as np
@@ -31,6 +32,7 @@ from pushreduce.communication.interface.wire_format import HalfPrecision, WireFo
 # The chunks decide which rank keeps an error. The oracles repeat their size, so stored traces depend on it.
 _MAX_CHUNK_ELEMENTS = 1 << 22
 _SPARE_BYTES = 16
+"""What a part leaves unused of its share of `CHUNK_BYTES`."""
 _NUM_BATCHES = 12
 """Fewer batches take fewer kernels, but more memory. They also leave the link idle for longer at both ends."""
 _MAX_BATCH_ELEMENTS = 20 << 22
@@ -69,7 +71,7 @@ class CompressedAverage:
         self._buffer = buffer.detach()
         self.out = out
         self.dtype = buffer.dtype
-        self._format = wire_format
+        self.format = wire_format
         self._hosts = hosts
         is_staged = not wire_format.is_sparse and all(map(pinned_memory.serves_gpu, (buffer, out)))
         self.device = torch.device("cuda", torch.cuda.current_device()) if is_staged else buffer.device
@@ -82,15 +84,15 @@ class CompressedAverage:
         """Deals the batches out to sequences of stages, which must run side by side."""
         if not self.batches:
             return []
-        _, num_bytes = self.shape_of_mean(self.batches[0])
+        num_bytes = prod(self.shape_of_mean(self.batches[0]))
         count = min(len(self.batches), max(_MIN_LANES, BYTES_IN_FLIGHT // num_bytes))
-        stages_of = partial(self._stages, deliver=deliver)
+        stages_of = partial(self.stages, deliver=deliver)
         return [chain.from_iterable(map(stages_of, self.batches[lane::count])) for lane in range(count)]
 
     def shape_of_mean(self, batch: Batch) -> tuple[int, int]:
         """Returns the number of messages that make up a batch's mean, and the bytes of each."""
-        num_senders = self._hosts.count if self._format.is_sparse else 1
-        return num_senders, self._format.num_bytes(len(self.out[batch.elements]))
+        num_senders = self._hosts.count if self.format.is_sparse else 1
+        return num_senders, self.format.num_bytes(len(self.out[batch.elements]))
 
     def write_mean(self, batch: Batch, messages: torch.Tensor) -> None:
         """Decodes what a `Deliver` has got into `out`."""
@@ -98,15 +100,15 @@ class CompressedAverage:
             mean,
             messages,
         ):
-            self._format.decode(messages[0], mean)
+            self.format.decode(messages[0], mean)
             if len(messages) > 1:
                 self._add_all(messages[1:], mean)
-                mean.div_(self._num_senders(messages, mean) if self._format.counts_senders else len(messages))
+                mean.div_(self._num_senders(messages, mean) if self.format.counts_senders else len(messages))
 
     def _batches(self) -> Iterator[Batch]:
-        block, length = self._format.block_elements, len(self._buffer)
+        block, length = self.format.block_elements, len(self._buffer)
         num_blocks = min(
-            (CHUNK_BYTES // self._hosts.count - _SPARE_BYTES) // self._format.num_bytes(block),
+            (CHUNK_BYTES // self._hosts.count - _SPARE_BYTES) // self.format.num_bytes(block),
             _MAX_CHUNK_ELEMENTS // (self._num_parts * block),
         )
         chunk = max(1, num_blocks) * block * self._num_parts
@@ -115,13 +117,14 @@ class CompressedAverage:
         for number, (start, stop) in enumerate(pairwise(sorted({*range(0, whole, step), whole, length}))):
             yield Batch(number, slice(start, stop), max(1, (stop - start) // chunk))
 
-    def _stages(self, batch: Batch, deliver: Deliver) -> Stages:
+    def stages(self, batch: Batch, deliver: Deliver) -> Stages:
+        """Yields the stages of one batch."""
         hosts = self._hosts
         sender = hosts.local[batch.number % hosts.num_shares]
         messages = torch.empty(self.shape_of_mean(batch), dtype=torch.uint8, device=self.device)
         if others := hosts.others(hosts.local):
             yield from self._sum_on(sender, batch)
-        if hosts.rank == sender and self._format.is_sparse:
+        if hosts.rank == sender and self.format.is_sparse:
             self._encode(batch, 0, 1, messages[hosts.index])
             yield hosts.all_gather(f"means {batch.number}", messages.unbind())
         elif hosts.rank == sender:
@@ -149,7 +152,7 @@ class CompressedAverage:
     def _average_parts(self, batch: Batch, message: torch.Tensor) -> Stages:
         """Yields both stages among the hosts, after which `message` holds the mean and the buffer the errors."""
         hosts, own = self._hosts, self._hosts.index
-        width = batch.num_chunks * self._format.num_bytes(self._part_length(batch))
+        width = batch.num_chunks * self.format.num_bytes(self._part_length(batch))
         by_host = [message[host * width : (host + 1) * width] for host in range(hosts.count)]
         for first, end in ((0, own), (own + 1, hosts.count)):
             self._encode(batch, first, end, message[first * width : end * width])
@@ -172,7 +175,7 @@ class CompressedAverage:
         """
         if not len(payload):
             return
-        length, block = self._part_length(batch), self._format.block_elements
+        length, block = self._part_length(batch), self.format.block_elements
         parts = self._buffer[batch.elements].view(batch.num_chunks, -1)[:, first * length : end * length]
         error_blocks = self._error_blocks(batch, first * length // block, end * length // block)
         with self._joined(parts, is_stored=error_blocks is None or len(error_blocks) > 0) as values:
@@ -184,7 +187,7 @@ class CompressedAverage:
                 self._add_all(received, values)
                 values.div_(self._hosts.count)
                 scale = self._hosts.num_ranks
-            self._format.encode_and_leave_errors(values, payload, error_blocks)
+            self.format.encode_and_leave_errors(values, payload, error_blocks)
             if scale != 1:
                 values.mul_(scale)
         _transpose(payload, batch.num_chunks, end - first)
@@ -192,16 +195,19 @@ class CompressedAverage:
     def _part_length(self, batch: Batch) -> int:
         """Returns the number of elements in a part. The last parts of the last chunk may be shorter or empty."""
         num_elements = (batch.elements.stop - batch.elements.start) // batch.num_chunks
-        block = self._format.block_elements
+        block = self.format.block_elements
         return -(-num_elements // (self._num_parts * block)) * block
 
     def _error_blocks(self, batch: Batch, first: int, end: int) -> np.ndarray | None:
         """Returns the format's `error_blocks` among some blocks of each chunk, counted as if those were joined."""
-        if (needed := self._format.error_blocks) is None:
+        if (needed := self.format.error_blocks) is None:
             return None
-        size = self._format.block_elements
-        blocks = np.arange(batch.elements.start // size, -(-batch.elements.stop // size))
-        return np.isin(blocks.reshape(batch.num_chunks, -1)[:, first:end], needed).ravel().nonzero()[0]
+        size = self.format.block_elements
+        start, stop = batch.elements.start // size, -(-batch.elements.stop // size)
+        per_chunk = (stop - start) // batch.num_chunks
+        chunks, places = np.divmod(needed[slice(*needed.searchsorted([start, stop]))] - start, per_chunk)
+        joined: np.ndarray = chunks * (end - first) + places - first
+        return joined[(first <= places) & (places < end)]
 
     @contextmanager
     def _joined(self, rows: torch.Tensor, *, is_stored: bool) -> Iterator[torch.Tensor]:
@@ -220,19 +226,19 @@ class CompressedAverage:
 
     def _add_all(self, payloads: torch.Tensor, total: torch.Tensor) -> None:
         """Adds the values of `payloads` [senders, bytes] to `total`."""
-        if total.is_cpu or len(payloads) <= 2 or self._format.is_sparse:
+        if total.is_cpu or len(payloads) <= 2 or self.format.is_sparse:
             for payload in payloads:
-                self._format.decode(payload, total, alpha=1.0)
+                self.format.decode(payload, total, alpha=1.0)
             return
-        received = total.new_empty(len(payloads), len(total) + -len(total) % self._format.block_elements)
-        self._format.decode(payloads.view(-1), received.view(-1))
+        received = total.new_empty(len(payloads), len(total) + -len(total) % self.format.block_elements)
+        self.format.decode(payloads.view(-1), received.view(-1))
         total.add_(received.sum(0)[: len(total)])
 
     def _num_senders(self, messages: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
         """Returns for each element how many of the sparse messages have a value for it, but at least 1."""
         counts, values = torch.zeros_like(like), torch.empty_like(like)
         for message in messages:
-            self._format.decode(message, values)
+            self.format.decode(message, values)
             counts.add_(values.ne_(0))
         return counts.clamp_(min=1)
 

@@ -28,4 +28,4 @@ class RankEndedError(RuntimeError):
 
 
 class CorruptMessageError(RuntimeError):
-    """A compressed message has not arrived as it was sent."""
+    """A compressed message does not have the length that its receiver expects."""

@@ -10,6 +10,8 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 import torch
 
+from pushreduce.communication.interface.staging import synchronise_stream
+
 
 class Stage(NamedTuple):
     """One rank's part of an exchange. The generator continues once the tensors have left and arrived."""
@@ -52,9 +54,10 @@ def next_stage(stages: Stages, device: torch.device) -> Stage | None:
 
 
 def run_alone(stages: Stages, device: torch.device) -> None:
-    """Runs the stages of a rank without others, which has nothing to send."""
+    """Runs the stages of a rank without others, which has nothing to send, and waits for their end."""
     while next_stage(stages, device) is not None:
         pass
+    synchronise_stream(device)
 
 
 class Hosts:

@@ -84,6 +84,8 @@ class HorovodMPI(RealCommunicator):
         """The averages in flight that use NCCL within the hosts. Horovod's own NCCL could deadlock with that."""
         self._long_pause = long_pause_seconds(this_launch(), num_cores())
         self._host_link: HostLink | None = None
+        self._has_shared_hosts = False
+        """Whether stages may sum within hosts. Unlike `_host_link`, it is the same on all ranks."""
         shutdown.before_shut_down(horovod_thread.close, first=True)
 
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
@@ -108,6 +110,7 @@ class HorovodMPI(RealCommunicator):
         if len(hosts.local) > 1:
             self._host_link = HostLink(hosts.local, self.rank, partial(_allgather, in_host))
             shutdown.before_shut_down(self._host_link.close)
+        self._has_shared_hosts = hosts.count < self.size
         in_host.Free()
         return hosts
 
@@ -128,7 +131,7 @@ class HorovodMPI(RealCommunicator):
             run_alone(stages, values.device)
             return SingleRankHandle(values)
         self._claim(name)
-        if self._host_link is not None:
+        if self._has_shared_hosts:
             self._beside_nccl.add(name)
         self._transfers.helper()
         computed = sleeping_event(values.device)

@@ -266,7 +266,7 @@ class StagesHandle:
         return self._values
 
     def _see_end(self) -> None:
-        if self._begun is not None:
+        if self._begun is not None and not self._begun.query():
             self._begun.synchronize()
         self._release()
 

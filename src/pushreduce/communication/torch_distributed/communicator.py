@@ -107,31 +107,41 @@ class TorchDistributed(RealCommunicator):
         ]
 
     def run_stages_async(self, values: torch.Tensor, name: str, stages: Stages) -> Handle:
-        device = values.device
-        if self.size == 1:
-            run_alone(stages, device)
-            return SingleRankHandle(values)
+        if self.size == 1 or not values.is_cuda or self.torch_groups is None or self.mixes_devices:
+            return self._run_lane(values, name, "stages", stages)
+        device, counted = values.device, self._counting(name, stages)
         outcome: Future[None] = Future()
+        computed = sleeping_event(device)
 
         def start(nccl: NcclStages | None) -> None:
             if nccl is None:
-                transfer = partial(self._transfer, device)
-                running = run_in_threads(name, self._counting(name, stages), device, transfer, computed)
+                running = run_in_threads(name, counted, device, partial(self._transfer, device), computed)
             else:
                 assert computed is not None
                 try:
-                    running = after_stream(nccl.queue(self._counting(name, stages), computed))
+                    running = after_stream(nccl.queue(counted, computed))
                 except Exception as error:  # The thread that waits raises it.
                     (running := Future()).set_exception(error)
             running.add_done_callback(partial(_pass_on, outcome))
 
-        computed = sleeping_event(device)
-        if values.is_cuda and self.torch_groups is not None and not self.mixes_devices:
-            return self._post(Operation(name, "stages", values, values, start_stages=start), outcome)
+        return self._post(Operation(name, "stages", values, values, start_stages=start), outcome)
+
+    def _run_lane(self, like: torch.Tensor, name: str, form: str, stages: Stages) -> Handle:
+        """Sends the stages through host memory. NCCL would run one lane after the other."""
+        device = like.device
+        if self.size == 1:
+            run_alone(stages, device)
+            return SingleRankHandle(like)
+        outcome: Future[None] = Future()
         # These messages need no place in the order. The scheduler only notices ranks that differ or stay away.
-        like = torch.empty((), dtype=values.dtype, device="cpu").expand(values.shape)
-        handle = self._post(Operation(name, "stages", like, values), outcome)
-        start(None)
+        on_cpu = torch.empty((), dtype=like.dtype, device="cpu").expand(like.shape)
+        handle = self._post(Operation(name, "stages", on_cpu, like, form=form), outcome)
+        # Gloo would abort the process if messages of different lengths met.
+        key, counted = f"{name} {form} {like.numel()}", self._counting(name, stages)
+        running = run_in_threads(
+            key, counted, device, partial(self._transfer, device), sleeping_event(device)
+        )
+        running.add_done_callback(partial(_pass_on, outcome))
         return handle
 
     def _transfer(self, device: torch.device, name: str, stage: Stage) -> None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Callable
 from concurrent.futures import Future
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any
 
 import torch
@@ -13,9 +14,11 @@ import torch.distributed as dist
 from pushreduce import torch_private
 from pushreduce.communication.interface.averaging import Averaging
 from pushreduce.communication.interface.clock import Clock, WallClock
+from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.handles import Handle
 from pushreduce.communication.interface.host_average import HostAverage, PlainFormat
 from pushreduce.communication.interface.stages import Hosts, Stage, Stages, WhenDone
+from pushreduce.communication.interface.wire_format import HalfPrecision, WireFormat
 from pushreduce.communication.runtime import stage_threads
 from pushreduce.communication.runtime.devices.nccl_stages import NcclStages
 from pushreduce.communication.runtime.waiting import FOREVER
@@ -39,7 +42,6 @@ class GroupAveraging(Averaging):
         self.rank = beside.rank
         self.size = beside.size
         self.clock = beside.clock
-        self.sums_within_hosts = beside.sums_within_hosts
 
     @property
     def hosts(self) -> Hosts:
@@ -52,7 +54,7 @@ class GroupAveraging(Averaging):
             return self._beside.average_async(buffer, name, out=out)
         # DDP multiplies by this factor before it sums, so the mean has the same bits as DDP's.
         share = torch.mul(buffer, 1 / self.size, out=out)
-        return GroupHandle(self._group.allreduce([share]), share)
+        return GroupHandle(self._group.allreduce([share]), lambda: share)
 
     def run_stages_async(self, values: torch.Tensor, name: str, stages: Stages) -> Handle:
         if not self._has_nccl(values):
@@ -63,23 +65,54 @@ class GroupAveraging(Averaging):
         computed = torch.cuda.current_stream(device).record_event()
         return _StreamHandle(values, self._nccl[device].queue(stages, computed))
 
+    def average_compressed_async(
+        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, *, out: torch.Tensor
+    ) -> Handle:
+        dtype = self._dtype_for_nccl(buffer, wire_format)
+        if dtype is None:
+            return self._beside.average_compressed_async(buffer, name, wire_format, out=out)
+        share = self._take_share(buffer, dtype)
+        return GroupHandle(self._group.allreduce([share]), lambda: out.copy_(share))
+
+    def average_deferred_async(
+        self, buffer: torch.Tensor, name: str, wire_format: WireFormat, mean: DeferredMean
+    ) -> Handle:
+        dtype = self._dtype_for_nccl(buffer, wire_format)
+        if dtype is None:
+            return self._beside.average_deferred_async(buffer, name, wire_format, mean)
+        share = self._take_share(buffer, dtype)
+        mean.add(lambda: buffer.copy_(share))
+        return GroupHandle(self._group.allreduce([share]), lambda: buffer)
+
     def _has_nccl(self, buffer: torch.Tensor) -> bool:
         return self._backends.get(buffer.device.type, "").startswith("nccl")
+
+    def _dtype_for_nccl(self, buffer: torch.Tensor, wire_format: WireFormat) -> torch.dtype | None:
+        """Returns the 16-bit type in which NCCL can sum a message, or None. Gloo would sum it much more slowly."""
+        return (
+            wire_format.dtype if self._has_nccl(buffer) and isinstance(wire_format, HalfPrecision) else None
+        )
+
+    def _take_share(self, buffer: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+        """Returns this rank's rounded part of the mean, and leaves its errors in `buffer`. The sum's are lost."""
+        share = torch.div(buffer, self.size, out=torch.empty_like(buffer, dtype=dtype))
+        buffer.sub_(share, alpha=self.size)
+        return share
 
 
 class GroupHandle:
     """An all-reduce of torch's. With NCCL, only the current stream waits for it, and not the CPU."""
 
-    def __init__(self, work: Any, result: torch.Tensor) -> None:
+    def __init__(self, work: Any, result: Callable[[], torch.Tensor]) -> None:
         self._work = work
-        self._result = result
+        self._result = cache(result)
 
     def done(self) -> bool:
         return bool(self._work.is_completed())
 
     def wait(self) -> torch.Tensor:
         self._work.wait()
-        return self._result
+        return self._result()
 
     def when_done(self, callback: WhenDone) -> None:
         def pass_on(future: torch.futures.Future[Any]) -> None:

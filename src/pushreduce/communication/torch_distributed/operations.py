@@ -39,6 +39,8 @@ class Operation:
     source: torch.Tensor
     target: torch.Tensor
     """The tensor for the result."""
+    form: str = ""
+    """What the ranks must agree on, if that is more than the kind."""
     start_stages: Callable[[NcclStages | None], None] | None = None
     """Starts an average of stages that has waited for its place in the order, on NCCL if that can be used."""
     posted_at: float = field(default_factory=time.perf_counter)

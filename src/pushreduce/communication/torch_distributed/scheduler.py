@@ -70,7 +70,7 @@ class Scheduler:
     def post(self, operation: Operation) -> None:
         """Queues an operation whose name is not in flight. It does not block."""
         source = operation.source
-        form = f"{operation.kind} of {str(source.dtype).removeprefix('torch.')}"
+        form = f"{operation.form or operation.kind} of {str(source.dtype).removeprefix('torch.')}"
         form += " on a GPU" if operation.is_on_gpu else ""
         would_use_nccl = operation.is_on_gpu and self._may_use_nccl
         if would_use_nccl and (nccl.is_left_to_script or nccl.sizes_of_scripts_groups()):

@@ -139,10 +139,10 @@ class Members(_Averages):
             self.means += map(bytes_of, messages.cpu().view(-1).split(CHUNK_BYTES))
             average.write_mean(batch, messages)
 
-        # The lanes take turns, so that all hosts send their messages in the same order.
-        deque(
-            zip_longest(*(self._sending(lane, average.device) for lane in average.lanes(deliver))), maxlen=0
-        )
+        # All batches leave at once, so that a host's delays show the speed of its link. They then take turns, which
+        # gives the messages the same order on all hosts.
+        batches = [self._sending(average.stages(batch, deliver), average.device) for batch in average.batches]
+        deque(zip_longest(*batches), maxlen=0)
 
     def _sending(self, stages: Stages, device: torch.device) -> Iterator[None]:
         """Runs stages, and yields whenever one has left."""

@@ -81,10 +81,6 @@ class Transfers:
         """Returns whether `tensor` has to go through host memory."""
         return tensor.is_cuda and bool(self._ranks_without_nccl or self._nccl_problem())
 
-    def arrival_stream(self, device: torch.device) -> SideStream:
-        """Returns the stream for work on received data. It never waits for the computation."""
-        return self._stream(device, "arrivals")
-
     def start_staged(
         self,
         operation: Callable[[torch.Tensor, torch.Tensor], int],
@@ -107,7 +103,7 @@ class Transfers:
         with departures.after_queued_work():
             on_host.copy_(source.detach(), non_blocking=True)
         has_left = departures.mark()
-        arrivals = self.arrival_stream(result.device)
+        arrivals = self._stream(result.device, "arrivals")  # It never waits for the computation.
 
         def steps(source: torch.Tensor) -> Steps:
             yield has_left
@@ -141,7 +137,7 @@ class Transfers:
         """Returns whether all have completed or failed. It raises RuntimeError if the helper thread has failed."""
         if self._helper is not None and self._helper.failure is not None:
             raise RuntimeError(
-                "the thread that copies, encodes and sums messages has failed"
+                "the thread that copies and sends messages has failed"
             ) from self._helper.failure
         return all(transfer.is_done for transfer in transfers)
 
