@@ -96,7 +96,7 @@ names = [0, 1, 2] if rank % 2 else [2, 0, 1]
 handles = {name: staging.average_async(on_gpu(torch.full((4,), 2.0**name)), str(name)) for name in names}
 assert [handles[name].wait().cpu()[0].item() for name in range(3)] == [1, 2, 4]
 
-# A rank on a CPU has fewer chunks in flight than a GPU would put into one batch.
+# A CPU and a GPU send the same messages.
 expected = average_in_bfloat16(staging, values.clone(), "cpu").wait()
 sent = on_gpu(values) if rank else values.clone()
 assert torch.equal(average_in_bfloat16(staging, sent, "mixed").wait().cpu(), expected)

@@ -3,6 +3,7 @@
 Its tensors are CPU tensors that claim to be on `cuda:0`. Arithmetic on them runs at once, and only its stream is noted.
 """
 
+import os
 import threading
 from collections import deque
 from contextlib import contextmanager, nullcontext
@@ -30,11 +31,20 @@ class Stream:
 
 
 class Event:
-    """It has no `synchronize`, so a wait on the host fails."""
+    """Only a background thread may wait for it."""
 
-    def __init__(self, stream):
+    def __init__(self, stream=None, *, blocking=False):
+        if stream is not None:
+            self.record(stream)
+
+    def record(self, stream):
         self._stream, self._is_reached = stream, False
         stream.queue.append(lambda: setattr(self, "_is_reached", True))
+
+    def synchronize(self):
+        assert threading.current_thread() is not threading.main_thread(), "the script would wait for the GPU"
+        while not self.query():
+            os.sched_yield()
 
     def query(self):
         with _lock:
@@ -106,6 +116,7 @@ def install(uuid):
     torch.tensor = partial(_create, torch.tensor)
     cuda = torch.cuda
     cuda.Stream, cuda.stream, cuda.current_stream = Stream, _on, current_stream
+    cuda.Event = Event
     cuda.device, cuda.set_device = nullcontext, lambda device: None
     cuda.device_count, cuda.is_available = lambda: 1, lambda: True
     cuda.get_arch_list = list

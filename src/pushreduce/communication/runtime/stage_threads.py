@@ -130,7 +130,7 @@ def in_host_memory(stage: Stage) -> Iterator[Stage]:
     sends = {rank: tensor.view(torch.uint8) for rank, tensor in stage.sends.items()}
     receives = {rank: tensor.view(torch.uint8) for rank, tensor in stage.receives.items()}
     tensors = [*sends.values(), *receives.values()]
-    if all(tensor.is_cpu for tensor in tensors):
+    if not any(tensor.is_cuda for tensor in tensors):
         yield stage._replace(sends=sends, receives=receives)
         return
     distinct = {tensor.data_ptr(): tensor for tensor in sends.values()}

@@ -277,8 +277,9 @@ class StagesHandle:
         name, use = self._key
         size, place = len(stage.members), stage.members.index(self._rank)
         part = self._exchange.part(stage.members, stage.members)
-        # A stage takes as long as an all-reduce in which a rank sends as many bytes.
-        num_bytes = sum(tensor.nbytes for tensor in stage.sends.values()) * size // (2 * max(size - 1, 1))
+        # A stage takes as long as an all-reduce in which a rank sends and receives as many bytes.
+        traffic = sum(tensor.nbytes for tensor in (*stage.sends.values(), *stage.receives.values()))
+        num_bytes = traffic * size // (4 * max(size - 1, 1))
         kind = f"{stage.label} of average {name!r} (use {use}) of {tuple(self._values.shape)}"
         queued_as = None if stage.is_within_host else stage.label
         sent = self._values, {rank: tensor.clone() for rank, tensor in stage.sends.items()}
