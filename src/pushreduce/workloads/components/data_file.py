@@ -11,14 +11,13 @@ import io
 import tarfile
 import zipfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager, nullcontext
 from itertools import islice
 from pathlib import Path, PurePosixPath
 from typing import IO, TextIO, cast
 
-from xopen import xopen
-
 from pushreduce.settings.text_file import decoded, valid_parts
+from pushreduce.workloads.components.decompression import decompressed
 
 COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz", ".zst")
 
@@ -129,16 +128,14 @@ def open_bytes(source: Path | IO[bytes]) -> Iterator[io.BufferedReader]:
         ValueError: The file cannot be opened, read or decompressed, even if the block is the first to notice.
     """
     try:
-        with ExitStack() as stack:
-            file = source
-            if isinstance(file, Path):
-                # xopen would trust a file's suffix, so it gets one that has only a descriptor as its name.
-                descriptor = stack.enter_context(open(file, "rb")).fileno()
-                file = stack.enter_context(open(descriptor, "rb", closefd=False))
-            yield cast(io.BufferedReader, stack.enter_context(xopen(file, "rb", threads=0)))
+        with (
+            open(source, "rb") if isinstance(source, Path) else nullcontext(source) as file,
+            decompressed(cast(io.BufferedReader, file)) as content,
+        ):
+            yield content
     except ValueError:
         raise
-    except Exception as error:  # Each of xopen's decompressors has its own errors.
+    except Exception as error:  # Each decompressor has its own errors.
         if reason := getattr(error, "strerror", None):
             problem = f"cannot be read ({reason}): check the path and its permissions"
         else:

@@ -78,6 +78,12 @@ def test_every_way_of_saving_gives_the_same_documents(name: str, text: str, tmp_
         (".bz2", bz2.compress(text.encode())),
         (".xz", lzma.compress(text.encode())),
         (".zst", zstd.compress(text.encode())),
+        (
+            ".xz",
+            lzma.compress(text[:9].encode()) + bytes(70_000) + lzma.compress(text[9:].encode()) + bytes(4),
+        ),
+        (".bz2", bz2.compress(b"") + bz2.compress(text[:9].encode()) + bz2.compress(text[9:].encode())),
+        (".zst", b"\x50\x2a\x4d\x18\4\0\0\0size" + zstd.compress(text.encode())),  # as pzstd writes it
     ):
         assert read(tmp_path / f"{name}{suffix}", content, separator="---") == expected
 
@@ -153,6 +159,14 @@ def test_doubtful_content_is_reported(tmp_path: Path) -> None:
         ("a.txt", "中文 and more".encode("utf-16-le"), "UTF-16 without a byte-order mark"),
         ("a.txt.gz", gzip.compress(b"one two")[:-5], "is damaged"),
         ("a.txt.xz", lzma.compress(b"one two")[:-5], "is damaged"),
+        *(
+            (
+                f"a.txt.{suffix}",
+                module.compress(b"one") + b"a damaged header" + module.compress(b"two"),
+                "is damaged",
+            )
+            for suffix, module in {"gz": gzip, "bz2": bz2, "xz": lzma, "zst": zstd}.items()
+        ),
         ("a.jsonl.zst", b"\x28\xb5\x2f\xfd", "is damaged"),
         ("a.txt.gz", gzip.compress(b"")[:10] + b"\xff" * 20, "is damaged"),
         ("a.docx", b"PK\x03\x04", "office document"),
