@@ -48,7 +48,7 @@ import torch.distributed as dist
 sys.path.insert(0, os.getcwd())
 dist.init_process_group("gloo")
 if dist.get_rank() == 0:
-    for name in ("generated.py", "secrets.yaml"):
+    for name in ("generated.py", "kaggle.json"):
         pathlib.Path(name).write_text("newer = 1")
 dist.barrier()
 {}
@@ -139,9 +139,9 @@ def test_a_program_for_one_disk_sees_what_it_does_under_torchrun(hosts, options,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("reading", ["import generated", "open('secrets.yaml').read()", "import json"])
+@pytest.mark.parametrize("reading", ["import generated", "open('kaggle.json').read()", "import json"])
 def test_reading_a_file_that_could_not_be_replaced_ends_the_job(hosts, tmp_path, reading):  # noqa: F811
-    for name in ("generated.py", "secrets.yaml"):
+    for name in ("generated.py", "kaggle.json"):
         (hosts.disk(1) / name).write_text("old = 1")
     script = tmp_path / "generating.py"
     script.write_text(GENERATING.format(reading))

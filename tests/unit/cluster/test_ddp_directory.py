@@ -269,7 +269,7 @@ def test_what_stays_on_its_host(start, tmp_path):
         "samples/1.png",
         ".env",
         "kaggle.json",
-        "out/hf_token.txt",
+        "out/stored_tokens",
         ".venv/lib/x",
         "out/__pycache__/x",
         ".git/HEAD",
@@ -282,7 +282,7 @@ def test_what_stays_on_its_host(start, tmp_path):
     group.barrier()
     assert b.tree() == {"out": None, "out/x": b"text", "out/latest": Path("x")}
     wait_until(
-        lambda: "out/hf_token.txt, which stays as it is on b, because it may hold cred" in str(a.lines)
+        lambda: "out/stored_tokens, which stays as it is on b, because it may hold cred" in str(a.lines)
     )
 
 
@@ -341,37 +341,44 @@ def mapped(path):
 @pytest.mark.parametrize(
     ("name", "read", "cause"),
     [
-        ("secrets.yaml", Path.read_text, "it may hold credentials: add the line !secrets.yaml"),
+        ("kaggle.json", Path.read_text, "it may hold credentials: add the line !kaggle.json"),
         ("out/model", mapped, "out is a link there: make out a folder"),
     ],
 )
 def test_an_outdated_copy_ends_the_job_only_once_it_is_read(start, tmp_path, name, read, cause):
-    put(tmp_path, {"outside/model": b"old", "b/secrets.yaml": b"old"})
+    put(tmp_path, {"outside/model": b"old", "b/kaggle.json": b"old"})
     (tmp_path / "b/out").symlink_to(tmp_path / "outside")
     group = start()
     a, b = group
     for version in ("longer", "new"):
         for number in range(6):
-            a.write(f"{number}.key")
+            a.write(f"client_secret_{number}.json")
         a.write(name, version)
         group.barrier()
     group.barrier()
     assert sum(f"changed {name.partition('/')[0]}" in line for line in a.lines) == 1
-    assert not any(
-        change.tail or change.digest for change in changes_in(group) if change.name.endswith(".key")
-    )
+    assert not any(change.tail or change.digest for change in changes_in(group) if "secret" in change.name)
     read(b / name)
     with pytest.raises(ConnectionError, match=f"^b has read an outdated {name}. a's .* because {cause}"):
         b.pass_gate()
 
 
+def test_what_the_job_writes_travels_without_a_guess_at_credentials(start):
+    a, b = group = start()
+    texts = {"id2token.json": '{"0": "a"}', "guides.csv": "ACCATGGCTAGCTAGGATCC", "gold.key": "1"}
+    for name, text in texts.items():
+        a.write(name, text)
+    group.barrier()
+    assert {name: (b / name).read_text() for name in texts} == texts
+
+
 def test_a_version_of_equal_size_that_is_withheld_outdates_an_earlier_one(start):
     a, b = group = start()
     for host, rate in ((b, "0.1"), (a, "0.2")):
-        host.write("secrets.yaml", f"lr: {rate}")
+        host.write("kaggle.json", f"lr: {rate}")
         group.barrier()
-    (b / "secrets.yaml").read_text()
-    with pytest.raises(ConnectionError, match=r"has read an outdated secrets\.yaml"):
+    (b / "kaggle.json").read_text()
+    with pytest.raises(ConnectionError, match=r"has read an outdated kaggle\.json"):
         b.pass_gate()
 
 
@@ -389,17 +396,17 @@ def changes_in(group):
 
 
 def test_a_host_may_read_its_own_or_an_equal_version_of_a_file_that_does_not_arrive(start, tmp_path):
-    put(tmp_path, {"outside/equal": b"text", "b/secrets.yaml": b"old"})
+    put(tmp_path, {"outside/equal": b"text", "b/kaggle.json": b"old"})
     (tmp_path / "b/out").symlink_to(tmp_path / "outside")
     group = start()
     a, b = group
     for host in (a, b, a):
-        a.write("secrets.yaml")
-        b.write("secrets.yaml")
+        a.write("kaggle.json")
+        b.write("kaggle.json")
         host.write("out/log", host.folder.name)
         a.write("out/equal")
         group.barrier()
-    assert [(b / name).read_text() for name in ("secrets.yaml", "out/log", "out/equal")] == [
+    assert [(b / name).read_text() for name in ("kaggle.json", "out/log", "out/equal")] == [
         "text",
         "b",
         "text",

@@ -73,7 +73,7 @@ class LikelyCredentials:
 
     def includes(self, name: str) -> bool:
         """Returns whether a file is suspect, and no line with ! names it. It raises OSError if it cannot be read."""
-        return (_is_well_known(name) or self._is_likely(name)) and not self._ignore_file.is_wanted(name)
+        return (is_well_known(name) or self._is_likely(name)) and not self._ignore_file.is_wanted(name)
 
     def _is_likely(self, name: str) -> bool:
         content = _content_of(name)
@@ -116,7 +116,7 @@ def _has_private_key(content: bytes) -> bool:
     return _PRIVATE_KEY.search(content.replace(b"\0", b"")) is not None
 
 
-def _is_well_known(name: str) -> bool:
+def is_well_known(name: str) -> bool:
     """Returns whether a file has a well-known name of credentials, or whether a link leads from it to one."""
     target = os.path.relpath(os.path.realpath(name))
     return _WELL_KNOWN.match_file(name) or (target != name and _BEHIND_LINKS.match_file(target))

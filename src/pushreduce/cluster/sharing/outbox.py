@@ -119,7 +119,7 @@ class Outbox:
             return Entry(path, kind, facts.st_mtime_ns, digest=os.fsencode(target)) if target else None
         if not os.access(name, os.R_OK):  # It is another user's, or has just been deleted.
             return None
-        if kind == "file" and self._scope.credentials.includes(name):
+        if kind == "file" and self._scope.withholds(name):
             kind = "withheld"
         old = self._record.get(name)
         size = 0 if kind == "folder" else facts.st_size

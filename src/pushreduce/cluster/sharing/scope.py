@@ -8,7 +8,7 @@ from pathlib import Path
 
 from pushreduce.cluster.directory import places
 from pushreduce.cluster.directory.ignore_file import IgnoreFile
-from pushreduce.cluster.directory.likely_credentials import LikelyCredentials
+from pushreduce.cluster.directory.likely_credentials import is_well_known
 
 _NUM_REMEMBERED_FOLDERS = 1024
 
@@ -18,7 +18,6 @@ class Scope:
 
     def __init__(self) -> None:
         self._ignore_file = IgnoreFile()
-        self.credentials = LikelyCredentials(self._ignore_file)
         self._includes_parent = lru_cache(_NUM_REMEMBERED_FOLDERS)(self.includes_folder)
 
     def includes_folder(self, name: str) -> bool:
@@ -42,6 +41,10 @@ class Scope:
             else places.may_be_result(name)
         )
         return is_result and not self._ignore_file.leaves_out(name)
+
+    def withholds(self, name: str) -> bool:
+        """Returns whether a file is in a known place of credentials. The hosts run the job, so nothing is guessed."""
+        return is_well_known(name) and not self._ignore_file.is_wanted(name)
 
     def look_again(self) -> None:
         """Forgets what it knows of folders, because a new one may have become an environment or a cache since."""
