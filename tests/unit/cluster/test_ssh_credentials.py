@@ -27,6 +27,8 @@ SECRETS = {
     "database.ini": "url = postgresql://me:swordfish@db/rows\n",
     "outputs/.hydra/config.yaml": f"logger:\n  api_key: {KEY}\n",
     "notebook.ipynb": json.dumps({"source": [f'os.environ["WANDB_API_KEY"] = "{KEY}"\n']}),
+    "_netrc": "machine example.invalid login me password swordfish\n",
+    ".bash_history": f"wandb login {KEY}\n" + "ls -l\n" * 4000,
     "wandb_key_old.txt": f"{KEY}\n",
     "notes.md": f"Log in with {'ghp_' + KEY[:36]}.",
     "long.py": "step = 1\n" * 3000 + f"login('hf_{'x' * 34}')\n",

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 _WELL_KNOWN = GitIgnoreSpec.from_lines(
     "service?account*.json client_secret*.json kaggle.json rclone.conf stored_tokens .s3cfg .boto .npmrc .pgpass "
-    ".dockercfg .databrickscfg .modal.toml .comet.config .passwd-s3fs **/.docker/config.json".split()
+    ".dockercfg .databrickscfg .modal.toml .comet.config .passwd-s3fs **/.docker/config.json "
+    "credentials.json _netrc .*_history".split()
 )
 _BEHIND_LINKS = _WELL_KNOWN + GitIgnoreSpec.from_lines(NAMES_OF_SECRETS.split())
 _PRIVATE_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY( BLOCK)?-----(\s|\\[rn])+[A-Za-z0-9+/]")
