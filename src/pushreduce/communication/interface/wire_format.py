@@ -73,7 +73,7 @@ class WireFormat(ABC):
 
 
 class HalfPrecision(WireFormat):
-    """Rounds each value to `dtype`, which is bfloat16 or float16. Values outside its range become infinite."""
+    """Rounds each value to `dtype`, usually bfloat16 or float16. Values outside its range become infinite."""
 
     def __init__(self, dtype: torch.dtype) -> None:
         self.dtype = dtype
@@ -84,7 +84,7 @@ class HalfPrecision(WireFormat):
 
     def encode(self, values: torch.Tensor, payload: torch.Tensor) -> None:
         # Only some versions of torch round float64 in one step, and a replay must round as its run did.
-        payload.view(self.dtype).copy_(values.float())
+        payload.view(self.dtype).copy_(values.to(torch.promote_types(self.dtype, torch.float32)))
 
     def decode(self, payload: torch.Tensor, out: torch.Tensor, *, alpha: float | None = None) -> None:
         values = payload.view(self.dtype)
