@@ -16,9 +16,13 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.utils import _to_kwargs
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 from torch.utils import _pytree
+
+# A stored sharded state holds its pickled mesh, which lacks this attribute if an earlier torch has saved it.
+DeviceMesh._preserve_rank_order = False
 
 # Each of these handles a list of tensors in a few kernels.
 foreach_add_ = torch._foreach_add_

@@ -12,7 +12,7 @@ from compression import zstd
 from typing import cast
 
 _READ_BYTES = 1 << 16
-_LARGEST_WINDOW = {zstd.DecompressionParameter.window_log_max: 31}
+_LARGEST_WINDOW: dict[int, int] = {zstd.DecompressionParameter.window_log_max: 31}
 """Allows the files of `zstd --long=31`."""
 
 
