@@ -44,6 +44,8 @@ TARGETS = (
     "torch:load",
     "torch:save",
     "safetensors.torch:load_file",
+    # In the shared directory of `run --ddp`: it maps a file without an audit event or a notification.
+    "torch:from_file",
     # With divided batches, a rank's weight depends on its loss. `run` also times DDP, and notices lone training.
     "torch.autograd:backward",
     # Under `run`: a script passes its local rank, but sees only its own GPU.
@@ -185,6 +187,7 @@ TRAINER_VALUES = (
     "accelerator.gather",
     "accelerator.gather_for_metrics",
     "state.init_training_references",
+    "compute_metrics",
     "log",
 )
 """The further attributes of such a trainer that get other values for a while."""

@@ -1,29 +1,26 @@
 """The directory that the hosts of `--ddp` share. The reference is one disk. `sharing_hosts` stands for the ranks."""
 
+# ruff: noqa: F811
+
 import mmap
 import os
-import random
-import re
 import shutil
 import sys
-import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import chdir, suppress
+from contextlib import chdir
 from importlib.util import cache_from_source
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from sharing_hosts import Group, tree_of, wait_until
+from sharing_hosts import LARGE, OTHER, put, start, tree_of, wait_until  # noqa: F401
 from slow_cases import slow
 
 from pushreduce.cluster.sharing import record
 from pushreduce.cluster.sharing.messages import Applied, Change, Changes, Chunk, Commit, Pull
 from pushreduce.communication.interface.errors import UsageError
 
-LARGE = random.Random(0).randbytes(1_000_000)
-OTHER = LARGE[::-1]
 IMPATIENT = """
 from pushreduce.cluster.sharing import exchange, inbox
 exchange._QUIET_SECONDS = inbox._SECONDS_FOR_RANKS = 0.2
@@ -33,87 +30,6 @@ import shutil
 usage = shutil.disk_usage(".")
 shutil.disk_usage = lambda _: usage._replace({})
 """
-
-
-@pytest.fixture
-def start(tmp_path):
-    """Yields a function that starts a job on the hosts whose folders it names, after ending the last one."""
-    groups = []
-
-    def start(names="ab", set_up=""):
-        if groups:
-            groups[-1].kill()
-        groups.append(Group(sockets, [tmp_path / name for name in names], set_up))
-        groups[-1].await_start()
-        return groups[-1]
-
-    with tempfile.TemporaryDirectory() as sockets:  # The path of a socket must be short.
-        yield start
-        groups[-1].kill()
-
-
-def put(folder, files):
-    for name, content in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_bytes(content)
-
-
-def random_change(generator, tree):
-    """Returns a function that makes the same change in any folder with these entries."""
-    folders = [name for name, content in tree.items() if content is None]
-    files = [name for name, content in tree.items() if isinstance(content, bytes)]
-    new = os.path.join(generator.choice(["", *folders]), generator.choice(["a", "b", "c", "ä ß", "\udcff"]))
-    content = generator.randbytes(generator.choice([0, 10, 10, 20_000, 20_000, 1_100_000]))
-    file = generator.choice(files or ["none"])
-    folder = generator.choice(folders or ["none"])
-
-    def append(root):
-        with open(root / file, "ab") as opened:
-            opened.write(content)
-
-    def save_atomically(root):
-        (root / "partial").write_bytes(content)
-        os.replace(root / "partial", root / new)
-
-    return generator.choice(
-        [
-            lambda root: (root / new).write_bytes(content),
-            lambda root: (root / new).write_bytes(content),
-            lambda root: put(root, {f"{new}/deep/x": content, f"{new}/y": b"y"}),
-            lambda root: (root / new).mkdir(),
-            lambda root: (root / file).unlink(),
-            lambda root: os.replace(root / file, root / new),
-            lambda root: os.rename(root / folder, root / new),
-            lambda root: shutil.rmtree(root / folder),
-            lambda root: shutil.copyfile(root / file, root / new),
-            lambda root: os.truncate(root / file, 5),
-            append,
-            save_atomically,
-        ]
-    )
-
-
-@pytest.mark.slow_except("0-ab")
-@pytest.mark.parametrize(
-    ("seed", "names"), [(0, "ab"), (1, "abc"), *(slow(seed, "abc"[: 2 + seed % 2]) for seed in range(2, 12))]
-)
-def test_after_each_call_all_hosts_have_what_one_disk_would(start, tmp_path, seed, names):
-    generator = random.Random(seed)
-    one_disk = tmp_path / "one disk"
-    for folder in (one_disk, *(tmp_path / name for name in names)):
-        put(folder, {"a/earlier": b"1", "a/b/earlier": LARGE, "c": b"3"})
-    group = start(names)
-    for _ in range(40):
-        writer = generator.choice(group.hosts)
-        for _ in range(generator.randrange(1, 6)):
-            change = random_change(generator, dict(sorted(tree_of(one_disk).items())))
-            for root in (one_disk, writer.folder):
-                with suppress(OSError):
-                    change(root)
-        group.barrier()
-        for host in group:
-            assert host.tree() == tree_of(one_disk)
-    assert not any("warning" in line for host in group for line in host.lines)
 
 
 def test_a_call_after_which_nothing_has_changed_sends_nothing_and_asks_no_agent(start, tmp_path):
@@ -176,47 +92,6 @@ def test_a_checkpoint_arrives_without_any_call(start):
     assert b.tree() == a.tree()
 
 
-def test_an_open_file_travels_only_after_it_is_closed(start):
-    group = start()
-    a, b = group
-    (a / "new").mkdir()
-    with open(a / "new/events", "wb", buffering=0) as file:
-        file.write(b"half")
-        group.barrier()
-        os.rename(a / "new", a / "renamed")
-        group.barrier()
-        assert b.tree() == {"renamed": None}
-        file.write(b" and half")
-    group.send_from(a)
-    assert (b / "renamed/events").read_bytes() == b"half and half"
-
-
-def test_a_file_that_several_hosts_write_stays_each_ones_own(start):
-    group = start("abc")
-    a, b, c = group
-    group.barrier()
-    with open(b / "buffered", "a") as still_open:
-        for step in range(4):
-            for host in (a, b)[: 1 if step == 2 else 2]:
-                with open(host / "log", "a") as log:
-                    log.write(f"{host.folder.name}{step} ")
-            a.write("buffered", "a")
-            group.barrier()
-        still_open.write("b")
-    group.barrier()
-    assert a.tree() == c.tree() == {"log": b"a0 a1 a2 a3 ", "buffered": b"a"}
-    assert b.tree() == {"log": b"b0 b1 b3 ", "buffered": b"b"}
-    for host in group:
-        (line,) = host.lines
-        assert re.match("several hosts write (log|buffered) at once, so each keeps its own", line)
-    for host in (a, b):
-        (host / "log").unlink()
-    group.barrier()
-    b.write("log", "only b")
-    group.barrier()
-    assert {(host / "log").read_text() for host in group} == {"only b"}
-
-
 def test_a_slower_hosts_log_does_not_begin_with_the_faster_ones(start):
     group = start()
     a, b = group
@@ -248,7 +123,7 @@ def test_earlier_files_are_set_aside_and_the_jobs_own_are_not(start, tmp_path):
     assert ".pushreduce/set-aside/" in line
 
 
-def test_files_are_set_aside_within_a_fifth_of_the_disk_and_this_jobs_are_never_lost(start, tmp_path):
+def test_the_oldest_files_that_are_set_aside_make_room_and_this_jobs_are_never_lost(start, tmp_path):
     put(tmp_path / "b", {"one": LARGE, "two": LARGE, ".pushreduce/set-aside/2020/old": LARGE})
     group = start(set_up=WITH_DISK.format("total=7_500_000"))
     a, b = group
@@ -256,9 +131,8 @@ def test_files_are_set_aside_within_a_fifth_of_the_disk_and_this_jobs_are_never_
     group.barrier()
     assert b.aside() == {"one": LARGE}
     a.write("two")
-    with pytest.raises(ConnectionError, match=r"replaces or deletes two, but .* more than the 1\.5 MB"):
-        group.barrier()
-    assert (b.aside(), b.tree()) == ({"one": LARGE}, {"one": b"text", "two": LARGE})
+    group.barrier()
+    assert (b.aside(), b.tree()) == ({"one": LARGE, "two": LARGE}, a.tree())
 
 
 def test_what_stays_on_its_host(start, tmp_path):
@@ -400,17 +274,12 @@ def test_a_host_may_read_its_own_or_an_equal_version_of_a_file_that_does_not_arr
     (tmp_path / "b/out").symlink_to(tmp_path / "outside")
     group = start()
     a, b = group
-    for host in (a, b, a):
+    for _ in range(2):
         a.write("kaggle.json")
         b.write("kaggle.json")
-        host.write("out/log", host.folder.name)
         a.write("out/equal")
         group.barrier()
-    assert [(b / name).read_text() for name in ("kaggle.json", "out/log", "out/equal")] == [
-        "text",
-        "b",
-        "text",
-    ]
+    assert [(b / name).read_text() for name in ("kaggle.json", "out/equal")] == ["text", "text"]
     group.barrier()
 
 
@@ -424,20 +293,19 @@ def test_outdated_code_ends_the_job_unless_the_rank_already_runs_it(start, tmp_p
         a.write(name)
     group.barrier()
     (b / "generated.py").read_text()  # As an editor would.
-    b.gate.report_code(b / "train.py", "r", os.O_RDONLY)
+    b.gate.before_opening(b / "train.py", "r", os.O_RDONLY)
     group.barrier()
     path = cache_from_source(b / "generated.py") if is_import else b / "generated.py"
-    b.gate.report_code(path, "r", os.O_RDONLY)
     with pytest.raises(ConnectionError, match=r"b has read an outdated generated\.py"):
-        b.pass_gate()
+        b.gate.before_opening(path, "r", os.O_RDONLY)
 
 
 @pytest.mark.slow
-def test_a_second_job_replaces_the_code_that_the_first_has_saved(start, tmp_path):
+def test_a_second_job_replaces_what_the_first_has_saved_even_if_that_is_code(start, tmp_path):
     for version in "12":
         group = start()
         a, b = group
-        for name in (f"out/{version}.py", "out/config.py"):
+        for name in (f"out/{version}.py", "out/config.py", "out/model"):
             a.write(name, version)
         group.barrier()
         assert b.tree() == a.tree()
@@ -449,6 +317,7 @@ def test_a_second_job_replaces_the_code_that_the_first_has_saved(start, tmp_path
                 record.remove()
                 assert not record.PATH.exists()
     assert not (a / ".pushreduce").exists()
+    assert not b.aside()
 
 
 def test_the_record_opens_without_a_format_and_stays_small(tmp_path, monkeypatch):

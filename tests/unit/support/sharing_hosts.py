@@ -7,20 +7,54 @@ their ranks: it writes into their folders, and passes their gates.
 import contextlib
 import os
 import queue
+import random
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 
+import pytest
+
 from pushreduce.cluster.sharing.directory import Member, SharedDirectory
 from pushreduce.cluster.sharing.messages import Message
 from pushreduce.communication.interface.peer_messages import decode, encode
-from pushreduce.communication.runtime.file_gate import PASS, PASS_AND_COUNT, FileGate
+from pushreduce.communication.runtime.file_gate import (
+    PASS_AND_COUNT,
+    FileGate,
+    identity_of,
+    stand_in_for,
+)
 
 SECONDS = 60
+LARGE = random.Random(0).randbytes(1_000_000)
+OTHER = LARGE[::-1]
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Yields a function that starts a job on the hosts whose folders it names, after ending the last one."""
+    groups = []
+
+    def start(names="ab", set_up=""):
+        if groups:
+            groups[-1].kill()
+        groups.append(Group(sockets, [tmp_path / name for name in names], set_up))
+        groups[-1].await_start()
+        return groups[-1]
+
+    with tempfile.TemporaryDirectory() as sockets:  # The path of a socket must be short.
+        yield start
+        groups[-1].kill()
+
+
+def put(folder, files):
+    for name, content in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(content)
 
 
 def wait_until(is_true):
@@ -58,6 +92,19 @@ class Host:
     def write(self, name, content="text"):
         (self / name).parent.mkdir(parents=True, exist_ok=True)
         (self / name).write_bytes(content.encode() if isinstance(content, str) else content)
+
+    def read(self, name):
+        """Reads a file as a rank's Python code does."""
+        self.gate.before_opening(self / name, "r", os.O_RDONLY)
+        return (self / name).read_bytes()
+
+    def must_ask_for(self, name):
+        """Returns whether the agent has marked a file as outdated, without ending the job."""
+        return os.path.exists(stand_in_for(identity_of(self / name), self.gate_path))
+
+    def append(self, name, text):
+        with open(self / name, "a") as file:
+            file.write(text)
 
     def tree(self, top=""):
         """Returns each entry's content, which is None for a folder, without pushreduce's own."""
@@ -145,10 +192,6 @@ class Group:
     def barrier(self):
         with ThreadPoolExecutor() as pool:
             list(pool.map(Host.pass_gate, self.hosts, timeout=SECONDS))
-
-    def send_from(self, host):
-        """Stands for a call that only some ranks make."""
-        host.pass_gate(PASS)
 
     def end(self):
         for host in self:

@@ -1,78 +1,89 @@
-"""Decides whether another host's change counts on this one, which may have written the same name."""
+"""Decides which version of a name this host has if several write it, and whether the script may then read it."""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable
-
 from msgspec.structs import replace
 
-from pushreduce.cluster.sharing.messages import EARLIER, Change, Keeps
-from pushreduce.cluster.sharing.outbox import Outbox
+from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
+from pushreduce.cluster.sharing.messages import EARLIER, Change
+from pushreduce.cluster.sharing.outdated import Mark, OutdatedFiles
 from pushreduce.cluster.sharing.peer import Peer
 from pushreduce.cluster.sharing.record import HERE, Entry, Record, facts_of
 from pushreduce.cluster.sharing.watcher import Watcher
+
+_OF_SEVERAL = (
+    "although several hosts have written it, and each has only its own version: let one rank write it, give each "
+    f"rank's file its own name, or list it in {IGNORE_FILE} if each host is to keep its own"
+)
+_OF_OPEN = "although another host was still writing it during the last call: finish the file before that call"
 
 
 class Conflicts:
     """The rule for a name that several hosts write.
 
-    A change that follows a call over all ranks replaces an earlier one, as on one disk. Of two writers in one epoch,
-    each keeps its own version until it deletes that, and any other host follows the first of them in the group.
-
-    Args:
-        on_kept: Gets the name of a file of which this host keeps its own version.
+    A version replaces those that it follows, which are the ones that its writer knew from before its last call. If
+    several versions with different content remain, each writer keeps its own, and no host may read the file. All hosts
+    hear of all versions, and so come to the same result.
     """
 
-    def __init__(
-        self, record: Record, watcher: Watcher, outbox: Outbox, on_kept: Callable[[str], None]
-    ) -> None:
+    def __init__(self, label: str, record: Record, watcher: Watcher, outdated: OutdatedFiles) -> None:
+        self._label = label
         self._record = record
         self._watcher = watcher
-        self._outbox = outbox
-        self._on_kept = on_kept
+        self._outdated = outdated
+        self._versions: dict[str, dict[int, Change]] = {}
+        """The latest version of each name by each author."""
 
-    def admit(self, change: Change, peer: Peer) -> bool:
-        """Returns whether a change counts here. If its name stays another version's, it tells the peer."""
+    def followed_epoch(self, name: str, epoch: int) -> int:
+        """Returns `Change.follows` for a version that this host writes in an epoch."""
+        others = (each.epoch for author, each in self._versions.get(name, {}).items() if author != HERE)
+        return min(epoch - 1, max(others, default=EARLIER))
+
+    def note(self, change: Change, author: int) -> None:
+        """Takes a version of any host, once that is in place or has been left out."""
+        name = change.name
+        self._outdated.release(name)
+        if change.epoch == EARLIER or change.kind == "cleared":
+            return
+        versions = self._versions.setdefault(name, {})
+        versions[author] = change = replace(change, tail=b"")
+        followed = max(each.follows for each in versions.values())
+        files = [each for each in versions.values() if each.epoch > followed and _has_content(each)]
+        is_left_out = author != HERE and change in files and self._is_being_written(name)
+        is_divided = is_left_out or len({each.digest for each in files}) > 1
+        if is_partial := any(each.is_partial for each in files):
+            self._forbid(name, _OF_SEVERAL, EARLIER)
+        elif is_divided or any(each.kind == "open" for each in files):
+            self._forbid(name, _OF_SEVERAL if is_divided else _OF_OPEN, min(each.epoch for each in files))
+        entry = self._record.get(name)
+        if entry and entry.author == HERE and entry.is_kept != (is_divided or is_partial):
+            self._record.put(replace(entry, is_kept=not entry.is_kept))
+
+    def _forbid(self, name: str, cause: str, epoch: int) -> None:
+        self._outdated.add(name, Mark(f"{self._label} has read {name}, {cause}", epoch, is_for_all=False))
+
+    def _is_being_written(self, name: str) -> bool:
+        return name in self._watcher.open and bool((facts := facts_of(name)) and facts.st_size)
+
+    def admits(self, change: Change, peer: Peer) -> bool:
+        """Returns whether a peer's change takes the place of this host's version."""
         if change.epoch == EARLIER:
             return self._is_newer(change)
         if change.kind == "cleared":
             return True
-        name = change.name
-        entry = self._record.get(name)
-        if change.kind == "deleted":
-            is_others = entry is not None and entry.author != peer.disk and entry.kind != "awaited"
-            is_in_use = entry and is_others and (entry.is_kept_now or self.is_concurrent(entry, change, peer))
-            return not (is_in_use or name in self._watcher.open)
-        if name in self._watcher.open:
-            self.keep_own(name, peer)
+        entry = self._record.get(change.name)
+        if change.kind == "open" or self._is_being_written(change.name):
             return False
+        if change.kind == "deleted":
+            return entry is None or not is_concurrent(entry, change, peer)
         if entry is None or entry.author == peer.disk:
             return True
-        if entry.is_kept_now:
-            self.refuse(name, peer)
+        # An empty file gives way, because all ranks may open a log to which only one writes.
+        if change.epoch <= entry.follows or (change.is_partial and entry.author == HERE and entry.size):
             return False
-        if entry.kind == "awaited" or not (change.is_kept or self.is_concurrent(entry, change, peer)):
-            return True
-        if entry.kind in ("deleted", "folder") or entry.digest == change.digest != b"":
-            return True
-        if entry.author == HERE:
-            self.keep_own(name, peer)
-        elif entry.author < peer.disk:
-            self._record.put(replace(entry, is_kept=True))
-            self.refuse(name, peer)
-        else:
-            self._record.put(replace(entry, is_kept=True, author=peer.disk))
-            return True
-        return False
-
-    def is_concurrent(self, entry: Entry, change: Change, peer: Peer) -> bool:
-        """Returns whether the peer may have made its change without having seen the version that this host has."""
-        if entry.author == peer.disk:
-            return False
-        return entry.epoch >= change.epoch or (
-            entry.author == HERE and self._outbox.is_on_its_way(entry.name, peer)
-        )
+        if entry.epoch > change.follows and entry.kind == change.kind == "link":
+            return change.digest > entry.digest  # One disk could have either, and all hosts must agree.
+        return entry.epoch <= change.follows or not entry.size
 
     def _is_newer(self, change: Change) -> bool:
         """Returns whether a change from an earlier start is one that this host has missed."""
@@ -84,27 +95,12 @@ class Conflicts:
             return change.kind != "deleted" and facts.st_mtime_ns <= change.modified_ns
         return not (entry.is_kept and not entry.is_received) and entry.modified_ns < change.modified_ns
 
-    def keep_own(self, name: str, peer: Peer) -> None:
-        """Makes a file this host's own, and tells the peer that has written it too."""
-        entry = self._record.get(name)
-        if entry is None or entry.author != HERE:
-            entry = Entry(os.fsencode(name), "open", author=HERE, epoch=0)
-        self._record.put(replace(entry, is_kept=True))
-        self.refuse(name, peer)
-        self._on_kept(name)
 
-    def refuse(self, name: str, peer: Peer) -> None:
-        """Tells a peer to send no further version of a name."""
-        peer.refused.add(name)
-        peer.send(Keeps(os.fsencode(name), is_kept=True))
+def is_concurrent(entry: Entry, change: Change, peer: Peer) -> bool:
+    """Returns whether a peer may have deleted a name without having seen the version that this host has."""
+    is_unseen = entry.epoch >= change.epoch or (entry.author == HERE and entry.name in peer.undelivered)
+    return entry.author != peer.disk and is_unseen
 
-    def note(self, keeps: Keeps, peer: Peer) -> None:
-        """Notes that a peer keeps another version of a file, which must then not replace this host's either."""
-        name = os.fsdecode(keeps.path)
-        if not keeps.is_kept:
-            peer.kept.discard(name)
-            return
-        entry = self._record.get(name)
-        if entry is not None and entry.author == HERE and entry.kind == "file":
-            self._record.put(replace(entry, is_kept=True))
-        peer.kept.add(name)
+
+def _has_content(change: Change) -> bool:
+    return change.kind == "open" or (change.kind == "file" and change.size > 0)

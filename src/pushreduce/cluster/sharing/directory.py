@@ -22,7 +22,8 @@ from pushreduce.cluster.sharing.disk import Disk
 from pushreduce.cluster.sharing.exchange import TICK_SECONDS, Exchange
 from pushreduce.cluster.sharing.gate_server import GateServer, WaitingRank
 from pushreduce.cluster.sharing.messages import Last, Message, Probe, Reached, Seen
-from pushreduce.cluster.sharing.outdated import OutdatedError
+from pushreduce.cluster.sharing.notifications import Notifications
+from pushreduce.cluster.sharing.outdated import OutdatedError, OutdatedFiles
 from pushreduce.cluster.sharing.peer import Peer, are_applied
 from pushreduce.cluster.sharing.scope import Scope
 from pushreduce.cluster.sharing.watcher import Watcher
@@ -182,35 +183,44 @@ class SharedDirectory:
         self._board = board = Board.create(self._own.num_ranks)
         stack.callback(os.close, board.descriptor)
         if not self._peers or not self._shares_all_with_everyone():
-            versions = record.Record()
-            watcher = stack.enter_context(
-                closing(Watcher(scope, versions, board, self._gate_path, partial(self._events.put, None)))
-            )
-            self._find_common_folders(watcher.mounts)
-            self._meet()
-            gate = GateServer(self._gate_path, [watcher.fileno(), board.descriptor], self._events.put)
-            stack.callback(gate.close)
-            disk = stack.enter_context(closing(Disk()))
-            peers = list(self._peers.values())
-            exchange = Exchange(
-                self._own.label,
-                self._index,
-                peers,
-                watcher,
-                scope,
-                versions,
-                board,
-                disk,
-                gate.process_ids,
-                self._say,
-            )
-            self._exchange = stack.enter_context(closing(exchange))
-            self._catch_up(exchange)
-            exchange.has_running_script = True
+            self._exchange = self._new_exchange(scope, board, stack)
+            self._catch_up(self._exchange)
+            self._exchange.has_running_script = True
         self.is_ready = True
         self._on_news()
         self._work_until(lambda: self._has_script_ended)
         self._send_last_changes()
+
+    def _new_exchange(self, scope: Scope, board: Board, stack: ExitStack) -> Exchange:
+        label, versions = self._own.label, record.Record()
+        notifications = stack.enter_context(closing(Notifications(board, partial(self._events.put, None))))
+        outdated = OutdatedFiles(notifications, versions, board, self._gate_path)
+        rank_ids: list[int] = []
+        watcher = Watcher(scope, versions, board, notifications, outdated, rank_ids)
+        if watcher.unwatched:
+            self._say(
+                f"{label} scans {len(watcher.unwatched):,} folders before each call, because Linux cannot watch them. "
+                f"To save that time, list those of data in {IGNORE_FILE}, or raise {notifications.limit} with sysctl"
+            )
+        self._find_common_folders(list(watcher.mounts))
+        self._meet()
+        descriptors = notifications.descriptor, board.descriptor
+        stack.callback(GateServer(self._gate_path, descriptors, rank_ids, self._events.put).close)
+        disk = stack.enter_context(closing(Disk()))
+        peers = list(self._peers.values())
+        return Exchange(
+            label,
+            self._index,
+            self._disk_index,
+            peers,
+            watcher,
+            scope,
+            versions,
+            board,
+            disk,
+            outdated,
+            self._say,
+        )
 
     def _shares_all_with_everyone(self) -> bool:
         self._find_common_folders([""])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import itertools
 import os
@@ -9,20 +10,18 @@ import secrets
 import shutil
 import tempfile
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
-
-from rich.filesize import decimal
 
 from pushreduce.cluster.directory.entries import OWN_FOLDER, PARTIAL_PREFIX, remove
 from pushreduce.cluster.directory.places import free_name_beside
 from pushreduce.cluster.sharing import record
-from pushreduce.communication.interface.errors import UsageError
 
 SET_ASIDE = Path(OWN_FOLDER, "set-aside")
 _SHARE_OF_DISK = 0.2
-"""The share of the disk that the files in `SET_ASIDE` may take."""
+"""The share of the disk above which the files of the oldest jobs in `SET_ASIDE` are deleted."""
 _INCOMING_PREFIX = "incoming-"
 _OF_LINK = ".partial"
 
@@ -74,54 +73,59 @@ class Disk:
         finally:
             remove(partial)
 
+    @contextmanager
+    def editing(self, name: str) -> Iterator[Path]:
+        """Yields a path through which a file can be changed in place."""
+        partial = self._partial_beside(name)
+        with suppress(OSError):  # Without hard links, only this agent's watcher knows who has written.
+            os.link(name, partial)
+        try:
+            yield partial if partial.exists() else Path(name)
+        finally:
+            partial.unlink(missing_ok=True)
+
     def delete(self, name: str) -> None:
         """Deletes a file, a link or an empty folder."""
         partial = self._partial_beside(name)
-        os.rename(name, partial)
+        try:
+            os.rename(name, partial)
+        except OSError as error:
+            if error.errno != errno.EXDEV:
+                raise
+            os.rmdir(name)  # A container cannot rename a folder of its image.
         if partial.is_dir() and not partial.is_symlink() and any(partial.iterdir()):
             partial.rename(name)  # The script has just written into it.
         else:
             remove(partial)
 
     def set_aside(self, name: str) -> None:
-        """Moves an entry into `aside_folder`.
-
-        Raises:
-            UsageError: If that would take too much of the disk, even without what earlier jobs have set aside.
-        """
-        self._make_room(name)
-        destination = self.aside_folder / name
-        destination.parent.mkdir(parents=True, exist_ok=True)
-        if os.path.lexists(destination):
-            destination = free_name_beside(destination, "later")
+        """Moves an entry into `aside_folder`."""
+        destination = self.path_aside(name)
         partial = Path(name).with_name(f"{self._partial_name}-aside")  # No start deletes a file of this name.
-        os.rename(name, partial)
+        shutil.move(name, partial)
         try:
             shutil.move(partial, destination)
         except OSError:
             partial.rename(name)
             raise
+
+    def path_aside(self, name: str) -> Path:
+        """Returns the path in `aside_folder` to which the caller moves or copies an entry."""
+        sizes = self._sizes_aside
+        sizes[self.aside_folder] = sizes.get(self.aside_folder, 0) + _size_of(Path(name))
+        for folder in [folder for folder in sizes if folder != self.aside_folder]:
+            if sum(sizes.values()) > _SHARE_OF_DISK * shutil.disk_usage(os.curdir).total:
+                remove(folder)
+                del sizes[folder]
+        path = self.aside_folder / name
+        path.parent.mkdir(parents=True, exist_ok=True)
         self.newly_aside.append(name)
+        return free_name_beside(path, "later") if os.path.lexists(path) else path
 
     @cached_property
     def _sizes_aside(self) -> dict[Path, int]:
         """The size of each job's folder in `SET_ASIDE`, from the oldest."""
         return {folder: _size_of(folder) for folder in sorted(SET_ASIDE.glob("*"))}
-
-    def _make_room(self, name: str) -> None:
-        sizes = self._sizes_aside
-        limit = int(_SHARE_OF_DISK * shutil.disk_usage(os.curdir).total)
-        own_size = sizes.get(self.aside_folder, 0) + _size_of(Path(name))
-        if own_size > limit:
-            raise UsageError(
-                f"another host replaces or deletes {name}, but this host's earlier files would take more than the "
-                f"{decimal(limit)} that can be set aside: move or delete them, or give the script a new output folder"
-            )
-        sizes[self.aside_folder] = own_size
-        for folder in [folder for folder in sizes if folder != self.aside_folder]:
-            if sum(sizes.values()) > limit:
-                remove(folder)
-                del sizes[folder]
 
     def _partial_beside(self, name: str) -> Path:
         return Path(name).with_name(self._partial_name)

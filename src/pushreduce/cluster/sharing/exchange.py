@@ -15,15 +15,16 @@ from pushreduce.cluster.sharing.disk import Disk
 from pushreduce.cluster.sharing.downloads import Downloads
 from pushreduce.cluster.sharing.gate_server import WaitingRank
 from pushreduce.cluster.sharing.inbox import Inbox
-from pushreduce.cluster.sharing.messages import Applied, Changes, Chunk, Commit, Keeps, Line, Message, Pull
+from pushreduce.cluster.sharing.messages import EARLIER, Applied, Changes, Chunk, Commit, Line, Message, Pull
 from pushreduce.cluster.sharing.outbox import Outbox
+from pushreduce.cluster.sharing.outdated import Mark, OutdatedFiles
 from pushreduce.cluster.sharing.peer import Peer, are_applied
 from pushreduce.cluster.sharing.placing import Obstacle, Placing
 from pushreduce.cluster.sharing.progress import Progress
 from pushreduce.cluster.sharing.record import Entry, Record, facts_of
 from pushreduce.cluster.sharing.scope import Scope
-from pushreduce.cluster.sharing.watcher import Watcher, open_files
-from pushreduce.communication.runtime.file_gate import Board
+from pushreduce.cluster.sharing.watcher import Watcher
+from pushreduce.communication.runtime.file_gate import OPEN, PASS_AND_COUNT, Board
 from pushreduce.settings.error_text import listed_up_to
 
 TICK_SECONDS = 0.1
@@ -33,6 +34,8 @@ _LONGEST_SECONDS_UNCOMMITTED = 60.0
 _SAVING_BYTES = 1 << 20
 """The growth of the open files between two looks which shows that the script is saving, and not only logging."""
 _SECONDS_BETWEEN_LOOKS = 0.5
+_SHARE_FOR_LOOKS = 0.1
+"""The share of the time that scanning may take while no rank waits for it."""
 _NUM_NAMED = 3
 
 
@@ -41,7 +44,7 @@ class Exchange:
 
     Args:
         index: This host's position in the worker group.
-        process_ids: The ranks of this host, as far as they have started.
+        disk_index: The position of the first host with the same disk, which puts the files in place for all of them.
         say: Shows a line on this host.
     """
 
@@ -49,13 +52,14 @@ class Exchange:
         self,
         label: str,
         index: int,
+        disk_index: int,
         peers: Sequence[Peer],
         watcher: Watcher,
         scope: Scope,
         record: Record,
         board: Board,
         disk: Disk,
-        process_ids: Sequence[int],
+        outdated: OutdatedFiles,
         say: Callable[[str], object],
     ) -> None:
         self._label = label
@@ -64,12 +68,12 @@ class Exchange:
         self._scope = scope
         self._board = board
         self._disk = disk
-        self._process_ids = process_ids
+        self._outdated = outdated
         self._say = say
         self._record = record
-        self._outbox = Outbox(peers, watcher, record, scope, board)
-        self._conflicts = conflicts = Conflicts(record, watcher, self._outbox, self._name_kept_file)
-        placing = Placing(disk, record, scope, watcher, conflicts)
+        conflicts = Conflicts(label, record, watcher, outdated)
+        self._outbox = Outbox(peers, watcher, record, scope, board, conflicts, outdated)
+        placing = Placing(disk, record, scope, watcher)
         self._index = index
         downloads = {
             peer.index: Downloads(peer, upstream_of(index, peer, peers), disk, record, scope)
@@ -83,8 +87,8 @@ class Exchange:
                 record,
                 conflicts,
                 placing,
-                watcher.outdated,
                 partial(self._note_obstacle, peer),
+                is_placed_here=disk_index == index and not peer.shares_disk,
             )
             for peer in peers
         }
@@ -98,7 +102,7 @@ class Exchange:
         """The folders of the checkpoints that they wait for."""
         self.has_running_script = False
         self._subjects: set[str] = set()
-        self._ticked_at = self._looked_at = self._saved_at = 0.0
+        self._ticked_at = self._next_look_at = self._saved_at = 0.0
         self._open_bytes = 0
 
     @property
@@ -129,16 +133,23 @@ class Exchange:
                 self._chain.hold(peer, message)
             case Applied():
                 self._outbox.note_applied(peer, message.number)
-            case Keeps():
-                self._conflicts.note(message, peer)
             case Line():
                 self._tell(message.text, (), message.subject)
 
     def admit(self, rank: WaitingRank) -> None:
-        """Commits the changes so far for a rank that waits before a call."""
-        self._note_all_changes()
+        """Commits the changes so far for a rank that waits before a call, or lets it open a file."""
+        mapped = list(self._watcher.writers.mapped)
+        self._watcher.settle_for(rank.process_id)
+        self._outbox.note_changes()
+        self._outbox.announce_all()  # That also decides whether an outdated file has been written afresh.
+        for name in mapped:  # Nothing shows whether the script has read through a map.
+            self._outdated.check(name)
+        if rank.request == OPEN:
+            self._outdated.check_opening(rank.identity)
+            rank.release()
+            return
         # The changes belong to the epoch before the call, and other hosts may be waiting for this count.
-        call = self._board.count_call(rank.local_rank) if rank.is_counted else 0
+        call = self._board.count_call(rank.local_rank) if rank.request == PASS_AND_COUNT else 0
         self._note_saving(self._saving | self._outbox.checkpoints_on_their_way())
         self._waiting.append((rank, self._outbox.commit(call)))
 
@@ -164,6 +175,8 @@ class Exchange:
     def advance(self) -> None:
         """Does what has become possible since the last call."""
         self._note_changes()
+        for line in self._outdated.look_for_readers(self._watcher.writers.rank_ids):
+            self._tell(line, self._peers)
         self._chain.pass_on()
         num_calls = self._board.num_calls if self.has_running_script else math.inf
         for inbox in self.inboxes.values():
@@ -184,15 +197,16 @@ class Exchange:
     def _apply(self, inbox: Inbox) -> None:
         self._note_all_changes()
         self._scope.look_again()
-        may_replace = any(map(facts_of, inbox.pending))
-        inbox.apply(open_files(self._process_ids, modes=("a", "a+")) if may_replace else ())
+        inbox.apply()
         self._name_files_aside()
 
     def _tick(self) -> None:
         now = time.monotonic()
-        if now > self._looked_at + _SECONDS_BETWEEN_LOOKS:
-            self._looked_at = now
+        if now > self._next_look_at:
             self._note_all_changes()
+            self._next_look_at = now + max(
+                _SECONDS_BETWEEN_LOOKS, (time.monotonic() - now) / _SHARE_FOR_LOOKS
+            )
             open_bytes = sum(facts.st_size for facts in map(facts_of, self._watcher.open) if facts)
             if open_bytes > self._open_bytes + _SAVING_BYTES:
                 self._saved_at = now
@@ -239,24 +253,16 @@ class Exchange:
             peer.send(Line(line, subject))
 
     def _note_obstacle(self, peer: Peer, name: str, obstacle: Obstacle) -> None:
-        self._watcher.outdated.add(
-            name,
+        line = (
             f"{self._label} has read an outdated {name}. {peer.label}'s change has not arrived there, because "
-            f"{obstacle.cause}: {obstacle.remedy}, or list it in {IGNORE_FILE} if each host is to keep its own",
+            f"{obstacle.cause}: {obstacle.remedy}, or list it in {IGNORE_FILE} if each host is to keep its own"
         )
+        self._outdated.add(name, Mark(line, EARLIER, is_for_all=True))
         self._tell(
             f"warning: {peer.label} has changed {name}, which stays as it is on {self._label}, because "
             f"{obstacle.cause}. If other ranks read it, {obstacle.remedy}",
             [peer],
             subject=f"{name.partition('/')[0]}: {obstacle}",
-        )
-
-    def _name_kept_file(self, name: str) -> None:
-        self._tell(
-            f"several hosts write {name} at once, so each keeps its own, as under torchrun without a shared "
-            "disk. To share such files, give each rank's file its own name",
-            self._peers,
-            subject="kept",
         )
 
     def _name_files_aside(self) -> None:
@@ -268,7 +274,3 @@ class Exchange:
                 subject="set aside",
             )
         self._disk.newly_aside.clear()
-
-    def close(self) -> None:
-        for rank, _ in self._waiting:
-            rank.connection.close()

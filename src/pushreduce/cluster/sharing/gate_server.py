@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import socket
 import struct
@@ -10,19 +11,20 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from pushreduce.communication.runtime.file_gate import ATTACH, PASS_AND_COUNT, REQUEST
+from pushreduce.communication.runtime.file_gate import ATTACH, REQUEST
 
 _CREDENTIALS = struct.Struct("iII")
 """Linux's `struct ucred`, which begins with the ID of the process."""
 
 
 class WaitingRank(NamedTuple):
-    """A rank that waits before a collective call."""
+    """A rank that waits before a collective call, or before it opens the file with an `identity`."""
 
     connection: socket.socket
+    process_id: int
+    request: int
     local_rank: int
-    is_counted: bool
-    """Whether that is a call over all ranks."""
+    identity: tuple[int, int]
 
     def release(self) -> None:
         with self.connection, suppress(OSError):  # The rank may have been interrupted.
@@ -34,17 +36,23 @@ class GateServer:
 
     Args:
         descriptors: What a rank needs to pass without asking: the queue of notifications, and the board.
+        rank_ids: Gets the processes that use the gate.
         on_wait: Gets each rank that waits. It is called in another thread.
     """
 
     def __init__(
-        self, path: str, descriptors: Sequence[int], on_wait: Callable[[WaitingRank], object]
+        self,
+        path: str,
+        descriptors: Sequence[int],
+        rank_ids: list[int],
+        on_wait: Callable[[WaitingRank], object],
     ) -> None:
         self._path = path
         self._descriptors = descriptors
         self._on_wait = on_wait
-        self.process_ids: list[int] = []
-        """The processes that use the gate."""
+        self._rank_ids = rank_ids
+        self._connections: list[socket.socket] = []
+        """Those of the waiting ranks, who must go on waiting after an error until the agent ends them."""
         self._listener = socket.create_server(path, family=socket.AF_UNIX)
         self._thread = threading.Thread(target=self._serve, name="file gate", daemon=True)
         self._thread.start()
@@ -59,17 +67,21 @@ class GateServer:
                 self._take(connection)
 
     def _take(self, connection: socket.socket) -> None:
-        request, local_rank = REQUEST.unpack(connection.recv(REQUEST.size, socket.MSG_WAITALL))
+        request, local_rank, device, inode = REQUEST.unpack(connection.recv(REQUEST.size, socket.MSG_WAITALL))
+        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+        process_id = _CREDENTIALS.unpack(credentials)[0]
         if request != ATTACH:
-            self._on_wait(WaitingRank(connection, local_rank, is_counted=request == PASS_AND_COUNT))
+            self._connections = [connection, *(each for each in self._connections if each.fileno() >= 0)]
+            self._on_wait(WaitingRank(connection, process_id, request, local_rank, (device, inode)))
             return
         with connection:
-            credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-            self.process_ids.append(_CREDENTIALS.unpack(credentials)[0])
+            self._rank_ids.append(process_id)
             socket.send_fds(connection, [b"\0"], self._descriptors)
 
     def close(self) -> None:
         self._listener.shutdown(socket.SHUT_RDWR)
         self._thread.join()
-        self._listener.close()
-        os.unlink(self._path)
+        for each in self._listener, *self._connections:
+            each.close()
+        for path in self._path, *glob.glob(f"{glob.escape(self._path)}-*"):  # The others are stand-ins.
+            os.unlink(path)

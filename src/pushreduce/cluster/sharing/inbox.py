@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+
+from msgspec.structs import replace
 
 from pushreduce.cluster.directory.entries import folders_of
 from pushreduce.cluster.sharing.conflicts import Conflicts
 from pushreduce.cluster.sharing.downloads import Download, Downloads
 from pushreduce.cluster.sharing.messages import Applied, Change, Chunk, Commit
-from pushreduce.cluster.sharing.outdated import OutdatedFiles
 from pushreduce.cluster.sharing.peer import Peer
 from pushreduce.cluster.sharing.placing import Obstacle, Placing
-from pushreduce.cluster.sharing.record import Entry, Record, facts_of
+from pushreduce.cluster.sharing.record import HERE, Entry, Record, facts_of
 
 _SECONDS_FOR_RANKS = 5.0
 """The longest time for which complete changes wait for this host's ranks, which may in turn be waiting for a file."""
@@ -26,6 +27,7 @@ class Inbox:
     """The changes of one peer.
 
     Args:
+        is_placed_here: Whether this host writes the peer's files. Otherwise one with the same disk does.
         on_obstacle: Gets a name that cannot be shared, and the reason.
     """
 
@@ -36,15 +38,16 @@ class Inbox:
         record: Record,
         conflicts: Conflicts,
         placing: Placing,
-        outdated: OutdatedFiles,
         on_obstacle: Callable[[str, Obstacle], None],
+        *,
+        is_placed_here: bool,
     ) -> None:
         self.peer = peer
         self.downloads = downloads
         self._record = record
         self._conflicts = conflicts
         self._placing = placing
-        self._outdated = outdated
+        self._is_placed_here = is_placed_here
         self._on_obstacle = on_obstacle
         self.pending: dict[str, Change] = {}
         """The changes that are not in place, by their keys."""
@@ -61,10 +64,8 @@ class Inbox:
         if cleared := {change.name for change in changes if change.kind == "cleared"}:
             self._drop_all(lambda change: not cleared.isdisjoint(folders_of(change.name)))
         for change in changes:
-            self.pending[change.key] = change
-            if change.kind == "open":
-                del self.pending[change.key]
-            elif self._needs_content(change):
+            self.pending[change.key] = change = _after(self.pending.get(change.key), change)
+            if self._needs_content(change):
                 if facts_of(change.name) is None:
                     self._record.put(Entry(change.path, "awaited", checkpoint=change.checkpoint))
                 # The commit tries again. Until then, the other script can finish its saving.
@@ -82,8 +83,9 @@ class Inbox:
             if self.commit is not None:
                 raise
         else:
-            if gone is not None:
-                self._drop_all(lambda change: change.digest == gone)
+            for key, change in self.pending.items() if gone else ():
+                if change.digest == gone:
+                    self.pending[key] = replace(change, kind="open")
 
     def take_commit(self, commit: Commit) -> None:
         if self.commit is None:
@@ -93,10 +95,11 @@ class Inbox:
 
     def drop_needless_content(self) -> None:
         """Stops the copies of files that have been replaced, or that this host has written too."""
-        digests = self.downloads.by_digest.keys()
-        if (current := self.downloads.current) is not None and self.pending.get(current.key) is current:
-            self._counts(current)
-        for digest in digests - {change.digest for change in self.pending.values()}:
+        needed = {change.digest for change in self.pending.values()}
+        current = self.downloads.current
+        if current and self.pending.get(current.key) is current and not self._counts(current):
+            needed.discard(current.digest)
+        for digest in self.downloads.by_digest.keys() - needed:
             self.downloads.drop(digest)
 
     @property
@@ -112,35 +115,23 @@ class Inbox:
         seconds = _SECONDS_FOR_RANKS if num_calls else _SECONDS_FOR_START
         return num_calls >= self.commit.call or time.monotonic() > self._committed_at + seconds
 
-    def apply(self, logs: Collection[str]) -> None:
-        """Puts the committed changes in place and answers the commit, unless some content is still missing.
-
-        Args:
-            logs: The files that this host's ranks have opened for appending, even if they have not written yet.
-        """
-        for name in self.pending.keys() & set(logs):
-            self._conflicts.keep_own(name, self.peer)
-        files = list(filter(self._needs_content, self._committed_changes()))
+    def apply(self) -> None:
+        """Puts the committed changes in place and answers the commit, unless some content is still missing."""
+        changes = [self.pending[key] for key in sorted(self._committed & self.pending.keys())]
+        files = list(filter(self._needs_content, changes))
         for change in files:
             self.downloads.begin(change)
         downloads = [self.downloads.by_digest[change.digest] for change in files]
         self._awaited = [download for download in downloads if not download.is_complete]
         if self._awaited:
             return
-        arriving = set(files)
-        for change in self._committed_changes():
-            self._outdated.release(change.name)
-            if change not in arriving and (obstacle := self._placing.obstacle_to(change)):
-                self._leave_out(change, obstacle)
-        self._apply_all_but_files(self._committed_changes())
-        num_uses = Counter(change.digest for change in files)
-        num_uses.update(change.digest for key, change in self.pending.items() if key not in self._committed)
-        # A file that points to the latest checkpoint comes last, as on the host that has written it.
-        for change in sorted(files, key=lambda change: change.modified_ns):
-            num_uses[change.digest] -= 1
-            content = self.downloads.by_digest[change.digest].path
-            self._placing.put_file(content, change, self.peer, is_needed_again=num_uses[change.digest] > 0)
-        self.num_placed_files += len(files)
+        obstacles = {change: self._placing.obstacle_to(change) for change in changes if self._counts(change)}
+        self._apply_all_but_content([change for change, obstacle in obstacles.items() if not obstacle])
+        self._put_files(files)
+        for change in filter(self._placing.includes, changes):
+            self._conflicts.note(change, HERE if self.peer.shares_disk else self.peer.disk)
+            if (obstacle := obstacles.get(change)) and self._is_missed(change):
+                self._on_obstacle(change.name, obstacle)
         self._drop_all(lambda change: change.key in self._committed)
         self._committed.clear()
         self.drop_needless_content()
@@ -149,17 +140,29 @@ class Inbox:
         self.peer.send(Applied(self.commit.number))
         self.commit = None
 
-    def _leave_out(self, change: Change, obstacle: Obstacle) -> None:
-        """Drops a change that must not be made here, and sees to it that nobody reads the earlier version instead."""
-        del self.pending[change.key]
-        is_gone = change.kind == "deleted" and facts_of(change.name) is None
-        if not (is_gone or self._is_here(change) or self._placing.is_kept_anyway(change)):
-            self._on_obstacle(change.name, obstacle)
+    def _is_missed(self, change: Change) -> bool:
+        """Returns whether this host is any different for having left out a change."""
+        if change.kind == "deleted":
+            return facts_of(change.name) is not None
+        return not self._placing.is_here(change)
 
-    def _committed_changes(self) -> list[Change]:
-        return [self.pending[key] for key in sorted(self._committed & self.pending.keys())]
+    def _put_files(self, files: Sequence[Change]) -> None:
+        num_uses = Counter(change.digest for change in files)
+        num_uses.update(change.digest for key, change in self.pending.items() if key not in self._committed)
+        in_place = self._placing.edited_in_place(files)
+        # A file that points to the latest checkpoint comes last, as on the host that has written it.
+        for change in sorted(files, key=lambda change: change.modified_ns):
+            num_uses[change.digest] -= 1
+            content = self.downloads.by_digest[change.digest].path
+            if change.name in in_place:
+                self._placing.overwrite(content, change, self.peer)
+            else:
+                self._placing.put_file(
+                    content, change, self.peer, is_needed_again=num_uses[change.digest] > 0
+                )
+        self.num_placed_files += len(files)
 
-    def _apply_all_but_files(self, changes: Sequence[Change]) -> None:
+    def _apply_all_but_content(self, changes: Sequence[Change]) -> None:
         arriving = {change.name for change in changes if change.kind in ("file", "folder", "link")}
         cleared = [change for change in changes if change.kind == "cleared"]
         for change in cleared:
@@ -174,21 +177,30 @@ class Inbox:
                 self._placing.make_folders(change.name, change, self.peer)
             elif change.kind == "link":
                 self._placing.put_link(change, self.peer)
+            elif self._placing.is_appended(change):
+                self._placing.append(change, self.peer)
+            elif change.kind == "file" and self._placing.is_here(change):
+                self._placing.give_permissions(change, self.peer)
 
     def _needs_content(self, change: Change) -> bool:
-        """Returns whether a change is that of a file which this host is to get. One that does not count is dropped."""
-        is_file = self._counts(change) and change.kind == "file"
-        return is_file and not self._placing.obstacle_to(change) and not self._is_here(change)
-
-    def _is_here(self, change: Change) -> bool:
-        return change.kind == "file" and self._record.has_content(change.name, change.size, change.digest)
+        """Returns whether a change is that of a file which this host is to get whole."""
+        is_file = change.kind == "file" and self._counts(change) and not self._placing.obstacle_to(change)
+        return is_file and not (self._placing.is_appended(change) or self._placing.is_here(change))
 
     def _counts(self, change: Change) -> bool:
-        """Returns whether a change concerns this host and wins over its version, and drops it otherwise."""
-        name = change.name
-        if not self._placing.includes(change):
-            self._conflicts.refuse(name, self.peer)
-        elif self._conflicts.admit(change, self.peer) and not self._placing.is_outdated(name, change):
-            return True
-        del self.pending[change.key]
-        return False
+        """Returns whether a change concerns this host, and wins over its version."""
+        if not (self._is_placed_here and self._placing.includes(change)):
+            return False
+        return self._conflicts.admits(change, self.peer) and not self._placing.is_outdated(
+            change.name, change
+        )
+
+
+def _after(earlier: Change | None, change: Change) -> Change:
+    """Returns a change that also stands for an earlier one of its name, which is not in place yet."""
+    if earlier is None or change.former_path != change.path:
+        return change
+    change = replace(change, former_path=earlier.former_path)
+    if earlier.base and earlier.tail and change.tail and change.base == earlier.digest:
+        return replace(change, base=earlier.base, tail=earlier.tail + change.tail)
+    return change

@@ -16,8 +16,8 @@ EARLIER = -1
 Kind = Literal["file", "folder", "link", "deleted", "cleared", "open", "withheld"]
 """What has become of a name.
 
-A folder that has gone is "cleared", with all that it held. A file is "open" if it is being written again, which
-withdraws its last announcement. It is "withheld" if it has changed, but may hold credentials.
+A folder that has gone is "cleared", with all that it held. A file is "open" if it has changed while it was read or
+copied, which withdraws that version. It is "withheld" if it has changed, but may hold credentials.
 """
 
 
@@ -28,6 +28,8 @@ class Change(Struct, frozen=True, omit_defaults=True):
     kind: Kind
     epoch: Annotated[int, Meta(ge=EARLIER)]
     """The number of calls over all ranks that came before the change."""
+    follows: Annotated[int, Meta(ge=EARLIER)] = EARLIER
+    """The last epoch whose versions by other hosts this one replaces."""
     modified_ns: Annotated[int, Meta(ge=-(1 << 62), le=1 << 62)] = 0
     """The time of the change, by the clock of the host that has made it."""
     size: Count = 0
@@ -35,15 +37,15 @@ class Change(Struct, frozen=True, omit_defaults=True):
     digest: bytes = b""
     """The SHA-256 of a file's content, or the path in the directory to which a link leads."""
     former_path: bytes = b""
-    """The path that a renamed file had, at which the receiver may have its content."""
+    """The path that the file had before, unless it is new. It equals `path` if the file has changed in place."""
     checkpoint: bytes = b""
     """The folder that the script has made for a file and others in one saving, if any."""
     base: bytes = b""
     """The digest of the last version, if the file has only grown since."""
     tail: bytes = b""
     """What follows that version, or without one the whole content, if it is short."""
-    is_kept: bool = False
-    """Whether another host has written the name too, and keeps its own version."""
+    is_partial: bool = False
+    """Whether it continues a version that lacks what another host has written, as the lines of a common log do."""
 
     @property
     def name(self) -> str:
@@ -116,13 +118,6 @@ class Chunk(Struct, frozen=True, tag=True):
     data: bytes
 
 
-class Keeps(Struct, frozen=True, tag=True):
-    """Says whether the sender keeps another version of a file, and so wants none of the receiver's."""
-
-    path: bytes
-    is_kept: bool
-
-
 class Line(Struct, frozen=True, tag=True):
     """A line for the user, who may be watching either host."""
 
@@ -135,4 +130,4 @@ class Last(Struct, frozen=True, tag=True):
     """The sender's script has ended, and the receiver has all its changes."""
 
 
-Message = Probe | Seen | Reached | Changes | Commit | Applied | Pull | Chunk | Keeps | Line | Last
+Message = Probe | Seen | Reached | Changes | Commit | Applied | Pull | Chunk | Line | Last

@@ -31,10 +31,6 @@ class Peer:
     """The folders that it shares with this host anyway, as through NFS."""
     num_stages: int = 0
     """The number of stages of the start that it has finished."""
-    kept: set[str] = field(default_factory=set)
-    """The files of which it keeps another version."""
-    refused: set[str] = field(default_factory=set)
-    """The files of which this host has told it that it keeps another version."""
     undelivered: dict[str, int] = field(default_factory=dict)
     """The keys of this host's changes that it has yet to put in place, with the number of their commit."""
     num_committed: int = 0
@@ -47,11 +43,16 @@ class Peer:
     """Whether its script has ended, and this host has all its changes."""
 
     @property
+    def shares_disk(self) -> bool:
+        return "" in self.common_folders
+
+    @property
     def is_receiver(self) -> bool:
-        return self.disk == self.index and "" not in self.common_folders
+        return self.disk == self.index and not self.shares_disk
 
     def wants(self, name: str) -> bool:
-        return name not in self.kept and not any(is_within(name, folder) for folder in self.common_folders)
+        """Returns whether it is to hear of a change. A host that puts nothing in place must still find conflicts."""
+        return not any(folder and is_within(name, folder) for folder in self.common_folders)
 
 
 def are_applied(commits: Mapping[Peer, int]) -> bool:

@@ -5,19 +5,19 @@ from __future__ import annotations
 import os
 import shutil
 import stat
-import time
-from collections.abc import Container
+from collections.abc import Container, Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from pushreduce.cluster.directory import places
 from pushreduce.cluster.directory.entries import folders_of, is_inside
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE, escaped
-from pushreduce.cluster.sharing.conflicts import Conflicts
+from pushreduce.cluster.sharing import openings
+from pushreduce.cluster.sharing.conflicts import is_concurrent
 from pushreduce.cluster.sharing.disk import Disk
-from pushreduce.cluster.sharing.messages import EARLIER, Change
+from pushreduce.cluster.sharing.messages import CHUNK_BYTES, EARLIER, Change
 from pushreduce.cluster.sharing.peer import Peer
-from pushreduce.cluster.sharing.record import Entry, Record, facts_of, kind_of
+from pushreduce.cluster.sharing.record import Entry, Record, chunks_of, facts_of, kind_of
 from pushreduce.cluster.sharing.scope import Scope
 from pushreduce.cluster.sharing.watcher import Watcher
 
@@ -37,15 +37,11 @@ _OF_CODE = Obstacle("no host may change another's code", "save it in a new folde
 class Placing:
     """Writes and deletes the entries that other hosts have changed."""
 
-    def __init__(
-        self, disk: Disk, record: Record, scope: Scope, watcher: Watcher, conflicts: Conflicts
-    ) -> None:
+    def __init__(self, disk: Disk, record: Record, scope: Scope, watcher: Watcher) -> None:
         self._disk = disk
         self._record = record
         self._scope = scope
         self._watcher = watcher
-        self._conflicts = conflicts
-        self._began_ns = time.time_ns()
 
     def includes(self, change: Change) -> bool:
         """Returns whether a change concerns a name that this host shares."""
@@ -78,20 +74,6 @@ class Placing:
                 return _OF_CODE
         return None
 
-    def is_kept_anyway(self, change: Change) -> bool:
-        """Returns whether this host's script has written a file too, whose version the record cannot compare.
-
-        That is one with credentials, whose digest must not travel, or one behind a link, which is not watched.
-        """
-        facts = facts_of(change.name)
-        if facts is None or not self._is_new(facts) or self._record.is_received(change.name):
-            return False
-        if change.kind == "withheld":
-            # A version from before an earlier call is outdated. One that is not yet in the record is of the present.
-            entry = self._record.get(change.name)
-            return entry is None or not entry.is_on_disk() or entry.epoch >= change.epoch
-        return any(map(self._is_own_link, folders_of(change.name)))
-
     def _holds_protected_entries(self, name: str) -> bool:
         """Returns whether a name is a folder that `clear` would not leave empty."""
         if os.path.islink(name):
@@ -123,11 +105,31 @@ class Placing:
         entry = self._record.get(name)
         if facts is None or kind_of(facts) != "file" or (entry is not None and entry.is_on_disk()):
             return False
-        return self._is_new(facts) and facts.st_mtime_ns > change.modified_ns
+        return self._record.is_new(facts) and facts.st_mtime_ns > change.modified_ns
 
-    def _is_new(self, facts: os.stat_result) -> bool:
-        """Returns whether a file has been written since the start. Either of its times may mislead."""
-        return min(facts.st_mtime_ns, facts.st_ctime_ns) > self._began_ns
+    def is_here(self, change: Change) -> bool:
+        return self._record.has_content(change.name, change.size, change.digest)
+
+    def is_appended(self, change: Change) -> bool:
+        """Returns whether a change only adds its tail to this host's version."""
+        entry = self._record.get(change.name)
+        if not (entry and change.base and change.former_path == change.path and _is_editable(change.name)):
+            return False
+        return (entry.digest, entry.size + len(change.tail)) == (
+            change.base,
+            change.size,
+        ) and entry.is_on_disk()
+
+    def edited_in_place(self, changes: Sequence[Change]) -> set[str]:
+        """Returns the files that must not be replaced, because the script would go on using the earlier ones."""
+        writers = self._watcher.writers
+        sizes = {change.name: change.size for change in changes if change.former_path == change.path}
+        # Writing a small file in place is quicker than finding out who has it open.
+        names = {name for name, size in sizes.items() if size <= CHUNK_BYTES}
+        if len(names) < len(sizes):
+            in_use = openings.of_script(writers.rank_ids, openings.SEEING_CHANGES)
+            names.update(name for _, name, _ in in_use if name in sizes)
+        return set(filter(_is_editable, names.union(writers.files, self._watcher.open)))
 
     # -- new entries -----------------------------------------------------------------------------------------------
 
@@ -136,14 +138,38 @@ class Placing:
         source.symlink_to(
             os.path.relpath(os.fsdecode(change.digest), os.path.dirname(change.name) or os.curdir)
         )
+        os.utime(source, ns=(change.modified_ns, change.modified_ns), follow_symlinks=False)
         self._put(source, change, peer)
 
     def put_file(self, content: Path, change: Change, peer: Peer, *, is_needed_again: bool) -> None:
-        """Moves or copies content to its name. The file keeps its time, by which scripts find their last checkpoint."""
+        """Moves or copies content to its name."""
         source = Path(shutil.copyfile(content, self._disk.new_path())) if is_needed_again else content
-        source.chmod(change.mode & _PERMISSIONS | stat.S_IRUSR)
-        os.utime(source, ns=(change.modified_ns, change.modified_ns))
+        _give_facts(source, change)
         self._put(source, change, peer)
+
+    def overwrite(self, content: Path, change: Change, peer: Peer) -> None:
+        if change.epoch == EARLIER or self._is_own(change.name):
+            shutil.copy2(change.name, self._disk.path_aside(change.name))
+        self._edit(change, peer, 0, chunks_of(content))
+
+    def append(self, change: Change, peer: Peer) -> None:
+        self._edit(change, peer, change.size - len(change.tail), [change.tail])
+
+    def give_permissions(self, change: Change, peer: Peer) -> None:
+        """Applies the change of a file whose content is here."""
+        if stat.S_IMODE(os.stat(change.name).st_mode) != _permissions_of(change) and _is_editable(
+            change.name
+        ):
+            self._edit(change, peer, change.size, [])
+
+    def _edit(self, change: Change, peer: Peer, offset: int, chunks: Iterable[bytes]) -> None:
+        with self._disk.editing(change.name) as path:
+            with path.open("r+b") as file:
+                file.seek(offset)
+                file.writelines(chunks)
+                file.truncate()
+            _give_facts(path, change)
+        self._note(change.name, change, peer)
 
     def _put(self, source: Path, change: Change, peer: Peer) -> None:
         name = change.name
@@ -153,7 +179,7 @@ class Placing:
             self._disk.delete(name)
             if os.path.lexists(name):  # The script has written into it meanwhile.
                 self._disk.set_aside(name)
-        elif facts is not None and (change.epoch == EARLIER or self._is_own(name, facts)):
+        elif facts is not None and (change.epoch == EARLIER or self._is_own(name)):
             self._disk.set_aside(name)
         self._disk.put(source, name)
         self._note(name, change, peer)
@@ -165,7 +191,7 @@ class Placing:
             if facts is not None and kind_of(facts) == "folder":
                 continue
             if facts is not None:
-                self._discard(name, facts)
+                self._discard(name)
             source = self._disk.new_path()
             source.mkdir()
             try:
@@ -174,27 +200,28 @@ class Placing:
                 if not os.path.isdir(name):  # Otherwise the script has just made it too.
                     raise
             self._note(name, change, peer)
-            self._watcher.update()  # A file that arrives before the folder is watched would pass for the script's.
 
     def _note(self, name: str, change: Change, peer: Peer) -> None:
         """Enters the present state of a name into the record."""
         facts = facts_of(name)
         kind = (facts and kind_of(facts)) or "deleted"
-        old = self._record.get(name)
         self._record.put(
             Entry(
                 os.fsencode(name),
                 kind,
-                facts.st_mtime_ns if facts and kind == "file" else change.modified_ns,
+                facts.st_mtime_ns if facts and kind in ("file", "link") else change.modified_ns,
                 facts.st_size if facts and kind == "file" else 0,
                 change.digest if kind == change.kind else b"",
                 checkpoint=change.checkpoint,
                 is_received=True,
-                is_kept=kind == "file" and old is not None and old.is_kept_now,
                 author=peer.disk,
                 epoch=change.epoch,
+                follows=change.follows,
+                inode=facts.st_ino if facts else 0,
+                mode=facts.st_mode if facts else 0,
             )
         )
+        self._watcher.accept(name)
 
     # -- entries that go -------------------------------------------------------------------------------------------
 
@@ -213,35 +240,50 @@ class Placing:
             below += [f"{folder}/{name}" for name in (*subfolders, *names)]
         for name in reversed(below):
             entry = self._record.get(name)
-            is_newer = (
-                entry is not None
-                and entry.is_on_disk()
-                and self._conflicts.is_concurrent(entry, change, peer)
-            )
+            is_newer = entry is not None and entry.is_on_disk() and is_concurrent(entry, change, peer)
             if self._may_remove(name) and not (is_newer or name in spared or self.is_outdated(name, change)):
                 self._remove(name, change, peer)
 
     def _remove(self, name: str, change: Change, peer: Peer) -> None:
         if (facts := facts_of(name)) is not None:
             if kind_of(facts) != "folder":
-                self._discard(name, facts)
+                self._discard(name)
             elif not os.listdir(name):
                 self._disk.delete(name)
         if facts_of(name) is None:
             self._note(name, change, peer)
 
-    def _discard(self, name: str, facts: os.stat_result) -> None:
-        if self._is_own(name, facts):
+    def _discard(self, name: str) -> None:
+        # The peer may only have renamed its own version of a file that both have written.
+        if self._is_own(name) or ((entry := self._record.get(name)) and entry.is_kept):
             self._disk.set_aside(name)
         else:
             self._disk.delete(name)
 
-    def _is_own(self, name: str, facts: os.stat_result) -> bool:
-        """Returns whether this host has had a file before the job's start, or has kept it beside another host's."""
+    def _is_own(self, name: str) -> bool:
+        """Returns whether a file has content from before the job's start that no other host has brought."""
         self._watcher.update()
+        entry, facts = self._record.get(name), facts_of(name)
+        if facts is None or not facts.st_size or self._record.is_received(name):
+            return False
         if name in self._watcher.changed or name in self._watcher.open:
             return True  # The script has written it since the change was admitted.
-        entry = self._record.get(name)
-        if entry is None or not entry.is_on_disk():
-            return not self._is_new(facts) or (entry is not None and entry.is_kept)
-        return not entry.is_received and (entry.epoch == EARLIER or entry.is_kept)
+        return entry.epoch == EARLIER if entry and entry.is_on_disk() else not self._record.is_new(facts)
+
+
+def _is_editable(name: str) -> bool:
+    """Returns whether a file can be written in place. A second hard link might lead out of the directory."""
+    facts = facts_of(name)
+    if facts is None or kind_of(facts) != "file":
+        return False
+    return facts.st_nlink == 1 and facts.st_uid == os.geteuid() and os.access(name, os.W_OK)
+
+
+def _permissions_of(change: Change) -> int:
+    return change.mode & _PERMISSIONS | stat.S_IRUSR
+
+
+def _give_facts(path: Path, change: Change) -> None:
+    """Gives a file its permissions, and its time, by which scripts find their last checkpoint."""
+    path.chmod(_permissions_of(change))
+    os.utime(path, ns=(change.modified_ns, change.modified_ns))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import stat
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -14,14 +15,14 @@ import msgspec
 from msgspec.structs import replace
 
 from pushreduce.cluster.directory.entries import OWN_FOLDER, folders_of, replacing
-from pushreduce.cluster.directory.places import has_name_of_code
 from pushreduce.cluster.sharing.messages import CHUNK_BYTES, EARLIER, Kind, key_of
 from pushreduce.communication.interface.errors import UsageError
 
 FOLDER = Path(OWN_FOLDER, "sharing")
 PATH = FOLDER / "record.jsonl"
-_RECEIVED_CODE = FOLDER / "received_code.jsonl"
-"""The entries of the code that finished jobs have brought, which a later job may replace."""
+_RECEIVED = FOLDER / "received.jsonl"
+"""The entries that finished jobs have brought. They are not this host's own, so a later job may replace them."""
+_OF_FINISHED_JOBS = FOLDER / "received_code.jsonl", _RECEIVED
 _ENDS_OF_SAVING = ("cleared", "saved")
 """The kinds that only take away a folder's "saving", and so are not kept."""
 _FORMAT = 1
@@ -58,15 +59,16 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether another host has written the name too, so that each keeps its version."""
     author: int = UNKNOWN
     epoch: int = EARLIER
+    follows: int = EARLIER
+    """As in `Change`. Like the remaining fields, it holds only for one start of the script."""
+    inode: int = 0
+    mode: int = 0
+    is_open: bool = False
+    """Whether the script has kept the file open for writing."""
 
     @property
     def name(self) -> str:
         return os.fsdecode(self.path)
-
-    @property
-    def is_kept_now(self) -> bool:
-        """Whether `is_kept` holds for this start of the script. In the next, a single host may write the name."""
-        return self.is_kept and self.epoch != EARLIER
 
     def is_on_disk(self) -> bool:
         """Returns whether the name still has this version."""
@@ -86,10 +88,15 @@ class Record:
         self._digests: dict[tuple[int, int, int], bytes] = {}
         """The digests of the files that have been read, by their inodes, sizes and times, which outlast a renaming."""
         self._unsaved: list[Entry] = []
-        self._received_code = {entry.name: entry for entry in _read(_RECEIVED_CODE)}
+        self._received = {entry.name: entry for path in _OF_FINISHED_JOBS for entry in _read(path)}
+        self.began_ns = time.time_ns()
+        self.lent: set[str] = set()
+        """The files that this agent may have read since the watcher has last looked."""
         stored = _read(PATH)
         for entry in stored:
-            self._put(replace(entry, author=UNKNOWN, epoch=EARLIER))
+            self._put(
+                replace(entry, author=UNKNOWN, epoch=EARLIER, follows=EARLIER, inode=0, mode=0, is_open=False)
+            )
         self._num_stored = len(stored)
         """The number of entries in the file, including those that later ones have replaced."""
 
@@ -100,9 +107,28 @@ class Record:
         return self._entries.get(key)
 
     def is_received(self, name: str) -> bool:
-        """Returns whether a name has another host's version. For code, that may be from a finished job."""
-        entries = self._entries.get(name), self._received_code.get(name)
+        """Returns whether a name has another host's version, which may be from a finished job."""
+        entries = self._entries.get(name), self._received.get(name)
         return any(entry and entry.is_received and entry.is_on_disk() for entry in entries)
+
+    def is_new(self, facts: os.stat_result) -> bool:
+        """Returns whether a file has been written since the start. Either of its times may mislead."""
+        return min(facts.st_mtime_ns, facts.st_ctime_ns) > self.began_ns
+
+    def has_noted(self, name: str) -> bool:
+        """Returns whether the record has the present state of a name, with its permissions."""
+        entry, facts = self._entries.get(name), facts_of(name)
+        if entry is None or facts is None:
+            return entry is not None and entry.kind == "deleted"
+        is_relinked = entry.kind == "link" and entry.modified_ns != facts.st_mtime_ns
+        return entry.is_on_disk() and not is_relinked and entry.mode in (0, facts.st_mode)
+
+    def is_modified(self, name: str) -> bool:
+        """Returns whether a file differs from its entry, or without one from what it was at the start."""
+        facts = facts_of(name)
+        return facts is not None and (
+            not self.has_noted(name) if name in self._entries else self.is_new(facts)
+        )
 
     def put(self, entry: Entry) -> None:
         self._put(entry)
@@ -122,9 +148,9 @@ class Record:
     def note_vanished(self, folders: Iterable[str], modified_ns: int) -> list[str]:
         """Notes which entries have gone with some folders, and returns their names."""
         folders = set(folders)
-        below = (entry for entry in self if not folders.isdisjoint(folders_of(entry.name)))
-        gone = [entry for entry in below if entry.kind in ("file", "withheld", "link", "folder", "awaited")]
-        gone = [entry for entry in gone if facts_of(entry.name) is None]
+        present = (entry for entry in self if entry.kind not in ("deleted", "saving"))
+        below = (entry for entry in present if not folders.isdisjoint(folders_of(entry.name)))
+        gone = [entry for entry in below if facts_of(entry.name) is None]
         for entry in gone:
             self.put(Entry(entry.path, "deleted", modified_ns))
         return [entry.name for entry in gone]
@@ -152,7 +178,9 @@ class Record:
 
     def file_with(self, digest: bytes) -> str | None:
         """Returns a shared file that has the content with a digest."""
-        return next((name for name in self.names_with(digest) if self._entries[name].is_on_disk()), None)
+        name = next((name for name in self.names_with(digest) if self._entries[name].is_on_disk()), None)
+        self.lent.add(name or "")
+        return name
 
     def has_content(self, name: str, size: int, digest: bytes) -> bool:
         """Returns whether a name is a file with some content. It reads the file if it must."""
@@ -163,8 +191,8 @@ class Record:
         if entry is not None and entry.digest and entry.is_on_disk():
             return entry.digest == digest
         if not self.known_digest(facts):
-            with open(name, "rb") as file:
-                self.remember_digest(facts, hashlib.file_digest(file, "sha256").digest())
+            self.lent.add(name)
+            self.remember_digest(facts, digest_of(name))
         return self.known_digest(facts) == digest
 
     def known_digest(self, facts: os.stat_result) -> bytes:
@@ -178,13 +206,15 @@ class Record:
 def remove() -> None:
     """Deletes the record of a job that has finished, unless another one is running, and any empty folder above it."""
     with suppress(OSError):  # Other commands may have their files there, and the disk may be read-only.
-        if PATH.exists() and set(FOLDER.iterdir()) <= {PATH, _RECEIVED_CODE}:
-            entries = {entry.path: entry for path in (_RECEIVED_CODE, PATH) for entry in _read(path)}.values()
-            code = [entry for entry in entries if entry.is_received and has_name_of_code(entry.name)]
-            if code:
-                with replacing(_RECEIVED_CODE) as file:
-                    file.write(_lines_of(filter(Entry.is_on_disk, code)))
-            PATH.unlink()
+        paths = *_OF_FINISHED_JOBS, PATH
+        if PATH.exists() and set(FOLDER.iterdir()).issubset(paths):
+            entries = {entry.path: entry for path in paths for entry in _read(path)}.values()
+            received = [each for each in entries if each.is_received and each.digest and each.is_on_disk()]
+            for path in paths:
+                path.unlink(missing_ok=True)
+            if received:
+                with replacing(_RECEIVED) as file:
+                    file.write(_lines_of(received))
         os.removedirs(FOLDER)
 
 
@@ -224,6 +254,11 @@ def kind_of(facts: os.stat_result) -> Kind | None:
     """Returns None for an entry that cannot travel, such as a pipe."""
     kinds: dict[int, Kind] = {stat.S_IFREG: "file", stat.S_IFDIR: "folder", stat.S_IFLNK: "link"}
     return kinds.get(stat.S_IFMT(facts.st_mode))
+
+
+def digest_of(name: str) -> bytes:
+    with open(name, "rb") as file:
+        return hashlib.file_digest(file, "sha256").digest()
 
 
 def chunks_of(path: str | Path) -> Iterator[bytes]:

@@ -1,245 +1,258 @@
-"""Follows the kernel's notifications about the working directory, and knows which changed files are still open."""
+"""Finds the changes of the working directory: from notifications, and by scanning where those are missing."""
 
 from __future__ import annotations
 
-import errno
 import os
-import select
-import threading
-import time
-from collections import deque
-from collections.abc import Callable, Container, Iterable
+import stat
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import psutil
-from inotify_simple import INotify, flags
+from inotify_simple import Event, flags
 
-from pushreduce.cluster.directory.entries import PARTIAL_PREFIX, folders_of, is_within
-from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
+from pushreduce.cluster.directory.entries import PARTIAL_PREFIX, folders_of
+from pushreduce.cluster.sharing import openings
+from pushreduce.cluster.sharing.notifications import Notifications
 from pushreduce.cluster.sharing.outdated import OutdatedFiles
 from pushreduce.cluster.sharing.record import Record, facts_of
 from pushreduce.cluster.sharing.scope import Scope
-from pushreduce.communication.interface.errors import UsageError
+from pushreduce.cluster.sharing.writers import Writers, await_next_file_time
 from pushreduce.communication.runtime.file_gate import Board
 
 _ARRIVES = flags.CREATE | flags.MOVED_TO
 _LEAVES = flags.DELETE | flags.MOVED_FROM
-_MASK = (
-    _ARRIVES
-    | _LEAVES
-    | flags.MODIFY
-    | flags.CLOSE_WRITE
-    | flags.ONLYDIR
-    | flags.DONT_FOLLOW
-    | flags.EXCL_UNLINK
-)
-_SECONDS_BETWEEN_READS = 0.005
-"""The time in which the kernel merges the notifications of a file that is being written."""
-_POLL_MILLISECONDS = 100
+_CHANGES = flags.MODIFY | flags.CLOSE_WRITE | flags.ATTRIB
+_MASK = _ARRIVES | _LEAVES | _CHANGES | flags.ONLYDIR | flags.DONT_FOLLOW | flags.EXCL_UNLINK
 
 
 class _Leaving(NamedTuple):
     """The first half of a renaming."""
 
     cookie: int = 0
-    name: str = ""
     former: str = ""
-    """The name under which the other hosts have the content, if they do."""
     is_open: bool = False
 
 
 class Watcher:
-    """Collects the names that have changed. Apart from its own reader, one thread must use it.
+    """Collects the names that have changed. A single thread must use it.
 
-    It leaves out what an agent puts in place or removes, which passes through a name with `PARTIAL_PREFIX`.
+    It leaves out what an agent writes or removes, which passes through a name with `PARTIAL_PREFIX`.
 
     Args:
-        on_news: Is called when there are notifications for `update`.
-
-    Raises:
-        UsageError: If the directory has more folders or changes than the kernel follows.
+        rank_ids: The processes of this host's ranks, as far as they have started.
     """
 
     def __init__(
-        self, scope: Scope, record: Record, board: Board, gate_path: str, on_news: Callable[[], object]
+        self,
+        scope: Scope,
+        record: Record,
+        board: Board,
+        notifications: Notifications,
+        outdated: OutdatedFiles,
+        rank_ids: Sequence[int],
     ) -> None:
         self._scope = scope
         self._record = record
         self._board = board
-        self._on_news = on_news
-        self._inotify = INotify()
-        self.outdated = OutdatedFiles(self._inotify, gate_path)
-        self._began_ns = time.time_ns()
+        self._notifications = notifications
+        self._outdated = outdated
+        self.writers = Writers(record, board, rank_ids)
+        self._listings: dict[str, dict[str, int]] = {}
+        """The inode of each entry of each shared folder, with which a scan compares."""
         self._folders: dict[int, str] = {}
         """The name of each watched folder, by the kernel's number for the watch."""
-        self._events: deque[tuple[Any, int]] = deque()
-        """The notifications that `update` has yet to take in, each with the board's `num_passes` at its time."""
+        self._numbers: dict[str, int] = {}
+        self.unwatched: set[str] = set()
+        """The other shared folders, which are scanned before each call."""
         self._born: dict[str, int] = {}
-        """That number for each entry that has appeared since the start. For a file, each writing renews it."""
+        """The board's `num_passes` for each entry that has appeared. For a file, each writing renews it."""
         self._num_passes = 0
-        self._lock = threading.Lock()
         self.changed: dict[str, str] = {}
-        """The closed names that have changed, each with its former name if it has only been renamed."""
+        """The names that are ready to travel, each with the one that its file had before, or "" for a new file."""
+        self.open: dict[str, str] = {}
+        """The same for the files that have changed, but have not been closed."""
+        self._unsure: set[str] = set()
+        """Those of them whose writers are not known. They may have none, as with a new hard link."""
         self.cleared: set[str] = set()
         """The folders that have gone."""
-        self.open: set[str] = set()
-        """The files that are being written."""
-        self._unsure: dict[str, str] = {}
-        """Those of them that may never be closed, such as a new hard link, with their former names."""
         self._leaving = _Leaving()
         self.mounts: list[str] = []
         """The folders below the directory at which another file system begins."""
-        self._watch("", is_new=False)
-        self._is_closed = False
-        self._reader = threading.Thread(target=self._read_until_closed, name="notifications", daemon=True)
-        self._reader.start()
-
-    def fileno(self) -> int:
-        return int(self._inotify.fileno())
+        self._enter("")
 
     def set_flag(self, *, has_other_changes: bool) -> None:
-        """Lets the ranks pass without asking, unless the caller or this watcher has changes."""
-        with self._lock:
-            self._board.has_changes = has_other_changes or any(
-                (self._events, self.changed, self.cleared, self._unsure)
-            )
-
-    def close(self) -> None:
-        self._is_closed = True
-        self._reader.join()
-        self._inotify.close()
-
-    def _read_until_closed(self) -> None:
-        """Keeps the kernel's queue short while the other thread works on the disk."""
-        poller = select.poll()
-        poller.register(self.fileno(), select.POLLIN)
-        while not self._is_closed:
-            if poller.poll(_POLL_MILLISECONDS):
-                self._read()
-                self._on_news()
-                time.sleep(_SECONDS_BETWEEN_READS)
-
-    def _read(self) -> None:
-        with self._lock:
-            had_changes = self._board.has_changes
-            self._board.has_changes = True  # A rank that finds the queue empty must find the flag.
-            events = self._inotify.read(timeout=0)
-            self._events.extend((event, self._board.num_passes) for event in events)
-            self._board.has_changes = had_changes or bool(events)
+        """Lets the ranks pass without asking, unless the caller has changes or this watcher may have some."""
+        held = self.open.keys() & self.writers.files.keys(), self.writers.mapped, self.writers.closed
+        reasons = self.changed, self.cleared, self._unsure, self.unwatched, *held
+        self._notifications.set_flag(has_changes=has_other_changes or any(reasons))
 
     def update(self) -> None:
         """Takes in all notifications up to this moment."""
-        self._read()
-        events = [self._events.popleft() for _ in range(len(self._events))]
-        of_agents = {event.cookie for event, _ in events if event.name.startswith(PARTIAL_PREFIX)} - {0}
-        if self._leaving.name.rpartition("/")[2].startswith(PARTIAL_PREFIX):
+        events = self._notifications.take()
+        of_agents = {event.cookie for event, _ in events if event.name.startswith(PARTIAL_PREFIX)}
+        if os.path.basename(self._leaving.former).startswith(PARTIAL_PREFIX):
             of_agents.add(self._leaving.cookie)
         for event, self._num_passes in events:
-            if event.mask & flags.Q_OVERFLOW:
-                raise UsageError(
-                    f"the script changes more files at once than Linux reports: list their folder in {IGNORE_FILE}, "
-                    "or raise fs.inotify.max_queued_events with sysctl"
-                )
-            self.outdated.check(event)
-            if event.mask & flags.IGNORED:
-                self._folders.pop(event.wd, None)
-            elif (folder := self._folders.get(event.wd)) is not None and event.name:
+            self._outdated.note(event)
+            if (folder := self._folders.get(event.wd)) is not None and event.name:
                 name = os.path.join(folder, event.name)
-                if event.mask & flags.MOVED_FROM:
-                    is_renamed_only = name not in self.changed and name not in self.open
-                    former = name if is_renamed_only else self.changed.get(name, "")
-                    self._leaving = _Leaving(event.cookie, name, former, name in self.open)
                 if event.name.startswith(PARTIAL_PREFIX):
-                    continue
-                if event.mask & _ARRIVES:
-                    self._born[name] = self._num_passes
-                elif event.mask & _LEAVES:
-                    self._born.pop(name, None)
-                if event.mask & flags.ISDIR:
-                    self._note_folder(name, event, is_by_agent=event.cookie in of_agents)
-                elif event.cookie not in of_agents:
-                    self._note_file(name, event)
+                    self._leaving = _Leaving(event.cookie, name) if event.mask & _LEAVES else self._leaving
+                elif event.cookie and event.cookie in of_agents:
+                    self._list(name)
+                    for part in list(
+                        self._listings.get(name, ())
+                    ):  # The script has been quicker than the watch.
+                        self._arrive(f"{name}/{part}", "")
+                else:
+                    self._note(name, event)
+        self._record.lent.clear()
+        if any(event.mask & flags.Q_OVERFLOW for event, _ in events):
+            self._unsure.update(self.open)
+            self._scan(self._listings)
 
-    def _note_file(self, name: str, event: Any) -> None:
-        is_renamed = bool(event.mask & flags.MOVED_TO) and self._leaving.cookie == event.cookie
-        if event.mask & (flags.CREATE | flags.MODIFY) or (is_renamed and self._leaving.is_open):
-            if name not in self.open or event.mask & _ARRIVES:
-                self._note_unsure(name, "")
-        elif not event.mask & flags.CLOSE_WRITE or name in self.open or self._is_modified(name):
-            self.open.discard(name)
-            self._unsure.pop(name, None)
-            self.changed[name] = self._leaving.former if is_renamed else ""
+    def _former_of(self, name: str) -> str:
+        return self.open.get(name, self.changed.get(name, name))
 
-    def _is_modified(self, name: str) -> bool:
-        """Returns whether a closed file may have been written through a memory map, which causes no notification."""
-        facts = facts_of(name)
-        entry = self._record.get(name)
-        if entry is not None and entry.kind == "file":
-            return not entry.is_on_disk()
-        return facts is not None and facts.st_mtime_ns >= self._began_ns
+    def _note(self, name: str, event: Event) -> None:
+        former = self._former_of(name)
+        if event.mask & _LEAVES:
+            self._leaving = _Leaving(event.cookie, former, name in self.open or name in self.writers.files)
+            self._leave(name)
+            if os.path.isdir(name):  # Two folders may have been exchanged.
+                self._arrive(name, "")
+        elif event.mask & _ARRIVES:
+            is_renamed = event.cookie == self._leaving.cookie != 0
+            self._arrive(name, self._leaving.former if is_renamed else "")
+            if is_renamed and not self._leaving.is_open:
+                self._close(name)
+        elif event.mask & flags.MODIFY:
+            self._write(name, former)
+        elif not event.mask & flags.ISDIR:
+            if name not in self.open and self._record.is_modified(name):
+                self.changed.setdefault(name, name)
+            if event.mask & flags.CLOSE_WRITE:
+                self.writers.note_closing(name, is_written=name in self.open)
+                self._close(name)
 
-    def _note_unsure(self, name: str, former: str) -> None:
+    def _write(self, name: str, former: str) -> None:
+        if name not in self.open and name not in self.writers.files:
+            self._unsure.add(name)
         self._born[name] = self._num_passes
-        self.open.add(name)
-        self._unsure[name] = former
         self.changed.pop(name, None)
+        self.open[name] = former
 
-    def _note_folder(self, name: str, event: Any, *, is_by_agent: bool) -> None:
-        if event.mask & _ARRIVES:
-            is_renamed = bool(event.cookie) and self._leaving.cookie == event.cookie
-            self._watch(name, is_new=True, former=self._leaving.name if is_renamed else "")
-            if is_by_agent:
-                self.changed.pop(name, None)
-        elif event.mask & _LEAVES:
-            if event.mask & flags.MOVED_FROM:  # A deleted folder is empty, and loses its watch by itself.
-                self._forget_below(name)
-            self.changed.pop(name, None)
-            if not is_by_agent:
-                self.cleared.add(name)
+    def _close(self, name: str) -> None:
+        self._unsure.discard(name)
+        if name in self.open:
+            self.changed[name] = self.open.pop(name)
 
-    def _forget_below(self, folder: str) -> None:
-        for number, name in list(self._folders.items()):
-            if is_within(name, folder):
-                del self._folders[number]
-                with suppress(OSError):  # The folder may have been deleted since.
-                    self._inotify.rm_watch(number)
-        for name in [name for name in (*self.changed, *self.open) if is_within(name, folder)]:
-            self.changed.pop(name, None)
-            self.open.discard(name)
-            self._unsure.pop(name, None)
+    def _arrive(self, name: str, former: str) -> None:
+        """Counts an entry as changed, with all below it, because that may be older than the folder's watch."""
+        self._forget(name)
+        self._list(name)
+        self._write(name, former)
+        if name in self._listings:
+            self._close(name)
+            for part in list(self._listings[name]):
+                self._arrive(f"{name}/{part}", former and f"{former}/{part}")
 
-    def _watch(self, folder: str, *, is_new: bool, former: str = "") -> None:
-        """Watches a folder and all below it. The entries of a new one count as changed, as they may be older."""
+    def _leave(self, name: str) -> None:
+        is_folder = name in self._listings
+        self._forget(name)
+        self._listings.get(os.path.dirname(name), {}).pop(os.path.basename(name), None)
+        if is_folder:
+            self.cleared.add(name)
+        else:
+            self.changed[name] = ""
+
+    def _forget(self, name: str) -> None:
+        for part in self._listings.pop(name, ()):
+            self._forget(f"{name}/{part}")
+        for names in self.changed, self.open, self._born, self.writers.files:
+            names.pop(name, None)
+        self._unsure.discard(name)
+        self.unwatched.discard(name)
+        if self._folders.get(number := self._numbers.pop(name, 0)) == name:
+            del self._folders[number]
+            self._notifications.unwatch(number)
+
+    def _list(self, name: str) -> None:
+        """Enters the present state of a name into the listings."""
+        folder, part = os.path.split(name)
+        facts = facts_of(name)
+        is_folder = facts is not None and stat.S_ISDIR(facts.st_mode)
+        if name in self._listings and not is_folder:
+            self._forget(name)
+        if facts is None:
+            self._listings.get(folder, {}).pop(part, None)
+        elif folder in self._listings:
+            self._listings[folder][part] = facts.st_ino
+            self._born[name] = self._num_passes
+            if is_folder and name not in self._listings:
+                self._enter(name)
+
+    def _enter(self, folder: str) -> None:
+        """Watches and lists a folder, and all below it."""
         if not self._scope.includes_folder(folder):
             return
-        try:
-            self._folders[self._inotify.add_watch(folder or os.curdir, _MASK)] = folder
-            device = os.lstat(folder or os.curdir).st_dev
-            with os.scandir(folder or os.curdir) as scan:
-                entries = [entry for entry in scan if is_new or entry.is_dir(follow_symlinks=False)]
-        except FileNotFoundError, NotADirectoryError, PermissionError:
-            return  # It has gone already, or the script cannot read it either.
-        except OSError as error:
-            if error.errno != errno.ENOSPC:
-                raise
-            raise UsageError(
-                f"the working directory has more folders than Linux can watch, as in {folder.partition('/')[0]}/: "
-                f"list those of data in {IGNORE_FILE}, or raise fs.inotify.max_user_watches with sysctl"
-            ) from error
-        if is_new:
-            self.changed[folder] = ""
-        elif folder and device != os.lstat(os.path.dirname(folder) or os.curdir).st_dev:
-            self.mounts.append(folder)
+        entries = self._watch(folder)
+        self._listings[folder] = {entry.name: entry.inode() for entry in entries}
         for entry in entries:
-            name = os.path.join(folder, entry.name)
-            if is_new:
-                self._born[name] = self._num_passes
-            its_former = former and os.path.join(former, entry.name)
             if entry.is_dir(follow_symlinks=False):
-                self._watch(name, is_new=is_new, former=its_former)
+                self._list(name := os.path.join(folder, entry.name))
+                if os.path.ismount(name):
+                    self.mounts.append(name)
+
+    def _watch(self, folder: str) -> list[os.DirEntry[str]]:
+        """Watches a folder if Linux allows that, and returns its entries."""
+        # It may have gone already, or the script cannot read it either.
+        with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
+            if (number := self._notifications.watch(folder or os.curdir, _MASK)) is None:
+                self.unwatched.add(folder)
             else:
-                self._note_unsure(name, its_former)
+                self._folders[number], self._numbers[folder] = folder, number
+                self.unwatched.discard(folder)
+            return list(os.scandir(folder or os.curdir))
+        return []
+
+    def _scan(self, folders: Iterable[str]) -> None:
+        """Compares folders with their listings, and with the record."""
+        await_next_file_time()
+        self._num_passes = self._board.num_passes
+        gone: dict[str, int] = {}
+        found: dict[str, int] = {}
+        for folder in list(folders):
+            listing = self._listings[folder]
+            for part in {entry.name for entry in self._watch(folder)} | listing.keys():
+                name, inode = os.path.join(folder, part), listing.get(part)
+                if (facts := facts_of(name)) and inode and facts.st_ctime_ns < self._record.began_ns:
+                    continue
+                is_folder = bool(facts and stat.S_ISDIR(facts.st_mode))
+                if not (self._scope.includes_folder if is_folder else self._scope.includes)(name):
+                    continue
+                if not facts or (facts.st_ino, is_folder) != (inode, name in self._listings):
+                    gone |= {name: inode} if inode else {}
+                    found |= {name: facts.st_ino} if facts else {}
+                elif not is_folder and not self._record.has_noted(name):
+                    self._write(name, self._former_of(name))
+                    self._unsure.add(name)
+        formers = {inode: name for name, inode in gone.items()}
+        for name in gone:
+            self._leave(name)
+        for name in sorted(found):
+            if os.path.dirname(name) in self._listings:  # Otherwise a link has taken its folder's place.
+                self._arrive(name, formers.get(found[name], ""))
+
+    def accept(self, name: str) -> None:
+        """Takes in what this agent has just made of a name, and has entered into the record."""
+        self.update()
+        self._list(name)
+        if self._record.has_noted(name):
+            self.changed.pop(name, None)
+            self.open.pop(name, None)
+            self.cleared.discard(name)
 
     def checkpoint_of(self, name: str) -> str:
         """Returns the highest folder that has appeared together with a file, between two passes of training, or ""."""
@@ -247,41 +260,29 @@ class Watcher:
         folders = [folder for folder in folders_of(name) if born and self._born.get(folder) == born]
         return folders[-1] if folders else ""
 
-    def look_at(self, name: str) -> None:
-        """Counts a file as changed, because it is not as it was noted, unless it is open."""
+    def look_at(self, name: str, former: str) -> None:
+        """Counts a file as changed, because it is not as it was noted."""
         if name not in self.open:
-            self.changed.setdefault(name, "")
+            (self.open if name in self.writers.files else self.changed)[name] = former
 
     def settle(self) -> None:
-        """Finds out which of the files without a notification of their closing are in fact closed."""
+        """Finds the changes that cause no notification, and which of the changed files are in fact closed."""
         self.update()
-        unsure = dict(self._unsure)
-        if not unsure:
-            return
-        written = open_files(psutil.pids(), modes=("w", "r+", "a", "a+"))
-        # A file that was closed before that look has its notification by now, and one that was opened again too.
-        stamps = {name: _time_of(name) for name in unsure.keys() - written}
-        self.update()
-        for name, former in unsure.items():
-            if self._unsure.pop(name, None) is not None and name in stamps:
-                if stamps[name] == _time_of(name):
-                    self.open.discard(name)
-                    self.changed[name] = former
-                else:
-                    self._unsure[name] = ""
+        if self.unwatched:
+            self._scan(self.unwatched)
+        if self._unsure or self.writers.is_look_due:
+            held = self._unsure | self.writers.files.keys()
+            self._unsure = set()
+            self._notifications.set_flag(has_changes=True)  # A rank that finds no new map must find the flag.
+            self.writers.look()
+            if closed := held.intersection(self.open) - self.writers.files.keys():
+                for name in closed - openings.of_processes(psutil.pids(), openings.WRITING):
+                    self._close(name)
 
-
-def _time_of(name: str) -> int | None:
-    facts = facts_of(name)
-    return facts.st_mtime_ns if facts else None
-
-
-def open_files(process_ids: Iterable[int], modes: Container[str]) -> set[str]:
-    """Returns the files below the working directory that these processes have opened in one of psutil's modes."""
-    prefix = os.path.join(os.getcwd(), "")
-    names = set()
-    for process_id in process_ids:
-        with suppress(psutil.NoSuchProcess, psutil.AccessDenied):
-            files = psutil.Process(process_id).open_files()
-            names |= {file.path.removeprefix(prefix) for file in files if file.mode in modes}
-    return names
+    def settle_for(self, rank_id: int) -> None:
+        """Also lets those open files travel that a waiting rank has written. Another one may be in mid-save."""
+        self.settle()
+        for name in [name for name in self.open if self.writers.is_held_by(rank_id, name)]:
+            self._close(name)
+        for name in self.writers.changed_through_maps(rank_id):
+            self.changed.setdefault(name, name)

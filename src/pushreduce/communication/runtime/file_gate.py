@@ -18,11 +18,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from importlib.util import source_from_cache
 
-REQUEST = struct.Struct("<BH")
-"""What a rank wants from its agent, and the rank's index on its host."""
-ATTACH, PASS, PASS_AND_COUNT = range(3)
+REQUEST = struct.Struct("<BHQQ")
+"""What a rank wants from its agent, the rank's index on its host, and for `OPEN` the file's device and inode."""
+ATTACH, PASS, PASS_AND_COUNT, OPEN = range(4)
 _POLL_SECONDS = 0.1
-_HAS_CHANGES, _COPYING, _NUM_PASSES, _FIRST_COUNT = range(4)
+_SECONDS_TO_MAP = 1.0
+"""The time within which a memory map exists after a rank has noted that it will make one."""
+_HAS_CHANGES, _HAS_OUTDATED_FILES, _MAPPED_AT, _LOOKED_AT, _COPYING, _NUM_PASSES, _FIRST_COUNT = range(7)
 
 
 class Board:
@@ -46,6 +48,31 @@ class Board:
     @has_changes.setter
     def has_changes(self, value: bool) -> None:
         self._numbers[_HAS_CHANGES] = value
+
+    @property
+    def has_outdated_files(self) -> bool:
+        return bool(self._numbers[_HAS_OUTDATED_FILES])
+
+    @has_outdated_files.setter
+    def has_outdated_files(self, value: bool) -> None:
+        self._numbers[_HAS_OUTDATED_FILES] = value
+
+    @property
+    def looked_at(self) -> float:
+        """The time at which the agent has last looked for the script's memory maps."""
+        return self._numbers[_LOOKED_AT]
+
+    @looked_at.setter
+    def looked_at(self, value: float) -> None:
+        self._numbers[_LOOKED_AT] = value
+
+    @property
+    def has_new_map(self) -> bool:
+        """Whether the script may have mapped a file for writing since then, which causes no notification."""
+        return self._numbers[_MAPPED_AT] + _SECONDS_TO_MAP > self.looked_at
+
+    def note_map(self) -> None:
+        self._numbers[_MAPPED_AT] = time.monotonic()
 
     @property
     def is_copying(self) -> bool:
@@ -87,10 +114,15 @@ EDITED_CODE = (".py", ".sh", ".ipynb", "Makefile", "makefile")
 """The endings of the files that users edit during a job, and that their editors read. Only a rank's reading counts."""
 
 
-def stand_in_for(source: str, socket_path: str) -> str:
-    """Returns the file that an agent watches while this version of such a file is outdated, and that ranks open."""
-    facts = os.stat(source)
-    return f"{socket_path}-{facts.st_ino}-{facts.st_mtime_ns}"
+def identity_of(path: str | os.PathLike[str]) -> tuple[int, int]:
+    """Returns the device and the inode of a file."""
+    facts = os.stat(path)
+    return facts.st_dev, facts.st_ino
+
+
+def stand_in_for(identity: tuple[int, int], socket_path: str) -> str:
+    """Returns the file that an agent keeps while the ranks must ask before they open another one."""
+    return f"{socket_path}-{identity[0]}-{identity[1]}"
 
 
 def _is_of_module(source: str) -> bool:
@@ -114,20 +146,21 @@ class FileGate:
         os.set_inheritable(self._notifications, False)
         os.set_inheritable(board, False)
         self.board = Board(board)
+        self.board.note_map()  # The script may have made some already.
 
     def is_open(self) -> bool:
-        """Returns whether all hosts have what this one has written and closed so far."""
+        """Returns whether all hosts have what this one has written so far."""
         poller = select.poll()
         poller.register(self._notifications, select.POLLIN)
-        return not poller.poll(0) and not self.board.has_changes
+        return not (poller.poll(0) or self.board.has_new_map or self.board.has_changes)
 
     def count_call(self) -> None:
         """Passes the open gate before a call over all ranks."""
         self.board.count_call(self._local_rank)
 
-    def wait(self, request: int) -> None:
-        """Waits until all hosts have what this one has written and closed. `request` is `PASS` or `PASS_AND_COUNT`."""
-        with self._ask(request) as connection:
+    def wait(self, request: int, identity: tuple[int, int] = (0, 0)) -> None:
+        """Waits until all hosts have what this one has written, or for `OPEN` until the agent allows a file."""
+        with self._ask(request, identity) as connection:
             connection.settimeout(_POLL_SECONDS)
             while True:
                 with suppress(TimeoutError):
@@ -136,23 +169,32 @@ class FileGate:
                     raise ConnectionError("pushreduce run has ended")
                 self._while_waiting()
 
-    def report_code(self, opened: object, _mode: object, flags: int) -> None:
-        """Handles the audit event "open", and lets the agent know if this rank imports or reads outdated code."""
-        if not (path := str(opened)).endswith((*EDITED_CODE, ".pyc")):
+    def before_opening(self, opened: object, _mode: object, flags: int) -> None:
+        """Handles the audit event "open". If that would use an outdated file's content, the agent ends the job."""
+        if not self.board.has_outdated_files or flags & (os.O_TRUNC | os.O_APPEND | os.O_EXCL):
             return
-        # An import always tries the compiled file first. Without a source, nothing can be outdated.
-        with suppress(OSError, ValueError):
-            is_import = path.endswith(".pyc")
-            stand_in = stand_in_for(source_from_cache(path) if is_import else path, self._socket_path)
-            is_read = os.path.exists(stand_in) and not flags & os.O_WRONLY
-            # Tracebacks and compilers read the source of a running module, for which the earlier version is right.
-            if is_read and (is_import or not _is_of_module(path)):
-                open(stand_in).close()
+        if not isinstance(opened, (str, bytes, os.PathLike)):
+            return
+        path = os.fsdecode(opened)
+        is_import = path.endswith(".pyc")  # An import always tries the compiled file first.
+        try:
+            identity = identity_of(source_from_cache(path) if is_import else path)
+        except OSError, ValueError:
+            return
+        is_marked = os.path.exists(stand_in_for(identity, self._socket_path))
+        # Tracebacks and compilers read the source of a running module, for which the earlier version is right.
+        if is_marked and (is_import or not _is_of_module(path)):
+            self.wait(OPEN, identity)
 
-    def _ask(self, request: int) -> socket.socket:
+    def before_mapping(self, descriptor: int, _length: int, access: int, _offset: int) -> None:
+        """Handles the audit event "mmap.__new__"."""
+        if descriptor >= 0 and access in (mmap.ACCESS_DEFAULT, mmap.ACCESS_WRITE):
+            self.board.note_map()
+
+    def _ask(self, request: int, identity: tuple[int, int] = (0, 0)) -> socket.socket:
         """Sends a request on a connection of its own, so that an interrupted wait leaves no answer behind."""
         connection = socket.socket(socket.AF_UNIX)
         connection.settimeout(None)  # The script may have set a default.
         connection.connect(self._socket_path)
-        connection.sendall(REQUEST.pack(request, self._local_rank))
+        connection.sendall(REQUEST.pack(request, self._local_rank, *identity))
         return connection

@@ -6,9 +6,10 @@ each other's files wherever they would on one disk, whichever library carries th
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import torch.distributed as dist
@@ -45,7 +46,10 @@ def watch_calls(stopwatch: Stopwatch) -> None:
     stopwatch.copying_seconds = lambda: gate.board.copying_seconds
     waiting.is_excused = lambda: gate.board.is_copying
     shutdown.before_shut_down(before_call, first=True)  # The last line then counts the last copy.
-    audit_events.handle({"open": gate.report_code})
+    audit_events.handle({"open": gate.before_opening, "mmap.__new__": gate.before_mapping})
+    patches.install("torch:from_file", partial(_map_file, gate), in_all_modules=False)
+    load = partial(patches.install, "safetensors.torch:load_file", partial(_load_file, gate), layer="files")
+    patches.after_import("safetensors.torch", load)
     process_group.wrap_calls((*patches.COLLECTIVES, *_SENDS), _after_gate, layer="files")
     patches.install("torch.distributed:broadcast_object_list", other_paths.broadcast_objects, layer="files")
 
@@ -72,6 +76,27 @@ def count_pass() -> None:
     """Notes a backward pass, by which the agent tells one checkpoint's files from the next one's."""
     if (gate := _gate()) is not None:
         gate.board.count_pass()
+
+
+def _map_file(
+    gate: FileGate,
+    original: Callable[..., Any],
+    filename: str,
+    shared: Any = None,
+    *rest: Any,
+    **keywords: Any,
+) -> Any:
+    gate.before_opening(filename, None, os.O_RDONLY)
+    if shared:
+        gate.board.note_map()
+    return original(filename, shared, *rest, **keywords)
+
+
+def _load_file(
+    gate: FileGate, original: Callable[..., Any], filename: str, *rest: Any, **keywords: Any
+) -> Any:
+    gate.before_opening(filename, None, os.O_RDONLY)
+    return original(filename, *rest, **keywords)
 
 
 def _after_gate(name: str, group: Any, call: Callable[[], Any]) -> Any:
