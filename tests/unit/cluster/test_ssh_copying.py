@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from made_up_secrets import PRIVATE_KEY, TOKEN
 
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
 from pushreduce.cluster.directory.places import may_be_result
@@ -17,7 +18,6 @@ from pushreduce.cluster.ssh.selection import Selection
 from pushreduce.cluster.ssh.targets import parse_targets
 from pushreduce.communication.interface.errors import UsageError
 
-KEY = "-----BEGIN OPENSSH " + "PRIVATE KEY-----\nbm90IGEga2V5\n"
 DISPLAY = Display(["localhost"])
 THERE = Path(".pushreduce/ssh/localhost/work")
 
@@ -60,13 +60,18 @@ def test_data_is_copied_but_no_secret_environment_or_cache(host):
         "conda/conda-meta/x",
         "__pycache__/x",
     ]
-    write(wanted | dict.fromkeys(left, "") | {"deploy": KEY, "account.json": repr(KEY)})
+    write(wanted | dict.fromkeys(left, "") | {"deploy": PRIVATE_KEY, "account.json": repr(PRIVATE_KEY)})
     assert copy(host) == set(wanted)
     assert not (THERE / "py").exists()
 
 
 @pytest.mark.parametrize(
-    "content", [KEY.encode("utf-16"), b"\1\0\0\7" + KEY.encode(), b"notes\n" + KEY.encode("utf-16-le")]
+    "content",
+    [
+        PRIVATE_KEY.encode("utf-16"),
+        b"\1\0\0\7" + PRIVATE_KEY.encode(),
+        b"notes\n" + PRIVATE_KEY.encode("utf-16-le"),
+    ],
 )
 def test_a_private_key_stays_behind_in_any_encoding_and_inside_a_binary_file(host, content):
     write({"train.py": ""})
@@ -76,14 +81,14 @@ def test_a_private_key_stays_behind_in_any_encoding_and_inside_a_binary_file(hos
 
 @pytest.mark.parametrize(("encoding", "end"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", " \r\n")])
 def test_the_ignore_file_adds_and_removes(host, encoding, end):
-    write({".env": "", "deploy": KEY, "old/model": "", "a.log": "", ".cache/deep/x": ""})
+    write({".env": "", "deploy": PRIVATE_KEY, "old/model": "", "a.log": "", ".cache/deep/x": ""})
     lines = ["./old/", "  *.log", "!.env", "!deploy", "!.cache/"]
     Path(IGNORE_FILE).write_bytes(end.join(lines).encode(encoding))
     assert copy(host) == {IGNORE_FILE, ".env", "deploy", ".cache/deep/x"}
 
 
 def test_a_folder_that_is_asked_for_brings_no_secrets(host):
-    write({IGNORE_FILE: "/*\n!/src", "src/a.py": "", "src/.env": "", "src/key.pem": KEY, "other": ""})
+    write({IGNORE_FILE: "/*\n!/src", "src/a.py": "", "src/.env": "", "src/key.pem": PRIVATE_KEY, "other": ""})
     assert copy(host) == {"src/a.py"}
 
 
@@ -148,8 +153,8 @@ def test_the_usual_files_of_credentials_are_told_from_those_of_a_model(host):
         "WANDB_API_KEY",
         ".docker/config.json",
     ]
-    credentials = dict.fromkeys(names, "") | {"notes.md": f"Log in with hf_{'x' * 34}."}
-    credentials["set_env.sh"] = f"export HF_TOKEN=hf_{'x' * 34}"
+    credentials = dict.fromkeys(names, "") | {"notes.md": f"Log in with {TOKEN}."}
+    credentials["set_env.sh"] = f"export HF_TOKEN={TOKEN}"
     harmless = [
         "tokenizer.json",
         "special_tokens_map.json",

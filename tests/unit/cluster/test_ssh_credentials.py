@@ -8,12 +8,11 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from made_up_secrets import KEY, LETTERS, MIXED, PRIVATE_KEY, TOKEN
 
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
 from pushreduce.cluster.ssh.selection import Selection
 
-KEY = "3f9a1c7e" * 5
-PRIVATE_KEY = "-----BEGIN OPENSSH " + "PRIVATE KEY-----\nbm90IGEga2V5\n"
 ASSIGNMENT = f"api_key: {KEY}"
 SECRETS = {
     "conf/secrets.py": f'WANDB_API_KEY = "{KEY}"\n',
@@ -31,9 +30,17 @@ SECRETS = {
     ".bash_history": f"wandb login {KEY}\n" + "ls -l\n" * 4000,
     "wandb_key_old.txt": f"{KEY}\n",
     "notes.md": f"Log in with {'ghp_' + KEY[:36]}.",
-    "long.py": "step = 1\n" * 3000 + f"login('hf_{'x' * 34}')\n",
+    "long.py": "step = 1\n" * 3000 + f"login('{TOKEN}')\n",
     "with_plots.ipynb": json.dumps({"image/png": "iVBORw0K" * 9000, "source": [f'api_key = "{KEY}"\n']}),
-    "bucket.csv": f"Access key ID\n{'AKIA' + 'Q7' * 8}\n",
+    "me_accessKeys.csv": f"Access key ID,Secret access key\nAKIA{LETTERS[:16].upper()},{MIXED[:40]}\n",
+    "aws.sh": f"aws configure set aws_secret_access_key {MIXED[:40]}\n",
+    "setup.sh": f"wandb login {KEY}\n",
+    "clone.sh": f"git clone https://github_pat_{MIXED[:22]}_{MIXED[22:81]}@github.com/someone/private\n",
+    "gitlab.txt": f"glpat-{MIXED[:20]}\n",
+    "maps.py": f"client = Client('AIza{MIXED[:35]}')\n",
+    "hub_token.txt": f"{KEY}\n",
+    "nohup.out": "step 1 loss 0.5\n",
+    "logs/slurm-7.out": "step 1 loss 0.5\n" * 100_000 + f"+ export HF_TOKEN={TOKEN}\n",
 }
 ORDINARY = {
     "out/tokenizer_config.json": json.dumps(
@@ -53,10 +60,15 @@ ORDINARY = {
     "data/0001.json": json.dumps({"key": KEY, "tokens": ["a", "b"], "token": "internationalization"}),
     "data/the_secret_garden.txt": "She knew the password: nobody else did. The secret: patience\n",
     "data/rows.csv": "token,label\npassword,1\n",
+    "id2token.json": '{"0": "a"}',
+    "loss_per_token.csv": "1,2.5\n",
+    "guides.csv": "id,guide\n1,ACCATGGCTAGCTAGGATCC\n",
+    "metrics.json": '{"eval_highs_and_lows_mean_absolute_error_per_day_total": 0.3}',
+    "pinned.py": f'tokenizer_revision = "{KEY}"\nclient = OpenAI(api_key="EMPTY")\n',
+    "logs/train.log": "step 1 tokens/s: 5000\n" * 100_000 + f"commit {KEY}\n",
     "data/rows.md5": KEY,
     "data/large.txt": f"{ASSIGNMENT}\n" * 1000,
 }
-needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
 
 
 @pytest.fixture(autouse=True)
@@ -89,28 +101,12 @@ def test_secrets_are_told_from_the_ordinary_files_of_a_project_without_the_netwo
     assert suspects() == {*SECRETS, "of_powershell.txt"}
 
 
-@needs_git
-def test_an_assignment_counts_where_git_ignores_it():
-    ignored = {"a/local.yaml", "out/config.yaml", "excluded.yaml", "clone/own.yaml"}
-    shared = {"local.yaml", "new.yaml", "out/tracked.yaml", "clone/tests/fixture.yaml"}
-    write(dict.fromkeys(ignored | shared, ASSIGNMENT))
+@pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
+def test_a_key_counts_even_if_git_tracks_its_file():
+    write({"tracked.sh": f"export API_KEY={KEY}\n", "new.yaml": ASSIGNMENT})
     git("init")
-    git("init clone")
-    write({".gitignore": "out/", "a/.gitignore": "local.yaml", "clone/.gitignore": "own.yaml"})
-    write({".git/info/exclude": "excluded.yaml", "token.py": f"TOKEN = 'hf_{'x' * 34}'"})
-    git("add --force out/tracked.yaml token.py")
-    assert suspects() == {*ignored, "token.py"}
-    os.chdir("out")
-    assert suspects() == {"config.yaml"}
-
-
-@needs_git
-def test_without_git_every_assignment_counts(monkeypatch):
-    write({"config.yaml": ASSIGNMENT})
-    git("init")
-    assert suspects() == set()
-    monkeypatch.setenv("PATH", "")
-    assert suspects() == {"config.yaml"}
+    git("add tracked.sh")
+    assert suspects() == {"tracked.sh", "new.yaml"}
 
 
 def test_only_its_exact_name_lets_a_file_go():

@@ -4,6 +4,7 @@ import io
 from pathlib import Path
 
 import pytest
+from made_up_secrets import TOKEN
 
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
 from pushreduce.cluster.ssh import disclosure, ledger
@@ -54,5 +55,5 @@ def test_without_a_terminal_credentials_stay_until_a_line_or_an_answer_lets_them
 def test_a_host_keeps_no_outdated_copy_of_a_file_that_has_got_a_secret(start):
     Path("config.yaml").write_text("rate: 1")
     assert start() == {"config.yaml"}
-    Path("config.yaml").write_text(f"rate: 2\ntoken: hf_{'x' * 34}")
+    Path("config.yaml").write_text(f"rate: 2\ntoken: {TOKEN}")
     assert start() == set()

@@ -123,14 +123,19 @@ def test_exported_models_are_seen_and_a_compiled_function_may_save(job_on, volum
     source = """
 import torch
 model, inputs = torch.nn.Linear(1, 1), (torch.ones(1),)
-torch.jit.save(torch.jit.trace(model, inputs), volume / "traced.pt")
-torch.jit.script(model).save(volume / "scripted.pt")
+if hasattr(torch.jit, "script"):  # torch 2.16 has removed TorchScript's compiler.
+    torch.jit.save(torch.jit.trace(model, inputs), volume / "traced.pt")
+    torch.jit.script(model).save(volume / "scripted.pt")
 torch.export.save(torch.export.export(model, inputs), volume / "exported.pt2")
 torch.compile(lambda tensor: torch.save(tensor + 1, volume / "compiled.pt"), backend="eager")(*inputs)
 """
     run_script(job, volume, source)
     job.results.fetch(job.start)
-    assert fetched(volume).keys() == {"traced.pt", "scripted.pt", "exported.pt2", "compiled.pt"}
+    assert (
+        fetched(volume).keys()
+        == {path.name for path in volume.glob("*.pt*")}
+        >= {"exported.pt2", "compiled.pt"}
+    )
     assert job.results.left_on_hosts == []
 
 
@@ -141,7 +146,7 @@ os.environ["TRITON_CACHE_DIR"] = str(volume / "kernels")
 for name in ["kernels/x", "hub/x", "token", ".cache/x", "any/models--gpt2/x", "tagged/CACHEDIR.TAG", "tagged/x",
              "venv/pyvenv.cfg.tmp", "out/model.lock", ".netrc", ".ssh/config", ".config/gh/hosts.yml", "out/model"]:
     save(volume / name)
-save(volume / "out/notes", "hf_" + 34 * "x")
+save(volume / "out/notes", "hf_" + 2 * "AbCdEfGhIjKlMnOpQ")
 save(tempfile.mkstemp()[1]); save(tempfile.mkdtemp() + "/x")
 """
     run_script(job, volume, source, HF_HOME=str(volume), TMPDIR=str(volume))

@@ -27,6 +27,7 @@ PACKAGE_OF_MODULE = {
     "grpc": "grpcio",
     "yaml": "pyyaml",
     "inotify_simple": "inotify-simple",
+    "kingfisher_sdk": "kingfisher-secret-scanner",
     "detect_secrets": "bc-detect-secrets",
 }
 FROM_ELSEWHERE = {"horovod", "triton", "PIL", "jinja2", "safetensors", "torchmetrics", "lightning_utilities"}
