@@ -55,6 +55,33 @@ dist.barrier()
 torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))(torch.ones(1)).backward()
 print("trained", flush=True)
 """
+MAPPING = """
+import numpy as np, torch
+import torch.distributed as dist
+
+plain_barrier = dist.barrier
+dist.barrier = lambda *arguments, **keywords: plain_barrier(*arguments, **keywords)
+dist.init_process_group("nccl")
+is_first = dist.get_rank() == 0
+if is_first:
+    np.zeros(4, np.float32).tofile("of_torch")
+    np.zeros(4, np.float32).tofile("of_numpy")
+for value in (1.0, 2.0):
+    dist.barrier()
+    if is_first:
+        maps = torch.from_file("of_torch", shared=True, size=4), np.memmap("of_numpy", np.float32, "r+")
+        maps[0][:] = maps[1][:] = value
+    dist.barrier()
+    assert [np.fromfile(name, np.float32)[0] for name in ("of_torch", "of_numpy")] == [value, value]
+dist.all_reduce(total := torch.ones(1), dist._make_nccl_premul_sum(3.0))
+print("total", total.item(), flush=True)
+with open("predictions", "a") as file:
+    print(dist.get_rank(), file=file)
+dist.barrier()
+if is_first:
+    print("read", open("predictions").read(), flush=True)
+dist.barrier()
+"""
 STALLING = """
 from pushreduce.cluster.sharing.outbox import Outbox
 
@@ -134,8 +161,7 @@ def test_a_program_for_one_disk_sees_what_it_does_under_torchrun(hosts, options,
         set(b"1 2".split()[:second_host_ranks]),
     ]
     assert trees[0] == trees[1]
-    assert not (hosts.disk(0) / ".pushreduce").exists()
-    assert os.listdir(hosts.disk(1) / ".pushreduce") == ["set-aside"]
+    assert [(hosts.disk(host) / ".pushreduce/set-aside").exists() for host in range(2)] == [False, True]
 
 
 @pytest.mark.slow
@@ -150,6 +176,16 @@ def test_reading_a_file_that_could_not_be_replaced_ends_the_job(hosts, tmp_path,
     for output in finish(jobs, exit_code=2 if is_outdated else 0):
         assert ("has read an outdated" in output) == is_outdated, output
         assert ("trained" in output) != is_outdated, output
+
+
+@pytest.mark.slow
+def test_maps_are_shared_and_no_rank_reads_half_of_a_common_file(hosts, tmp_path):  # noqa: F811
+    (script := tmp_path / "mapping.py").write_text(MAPPING)
+    for output in finish(hosts.start_both("--ddp", *EXACT, str(script)), exit_code=2):
+        assert "total 6.0" in output
+        assert "has read predictions, although several hosts" in " ".join(output.split())
+        assert "Traceback" not in output
+        assert "read 0" not in output
 
 
 @pytest.mark.slow

@@ -26,6 +26,7 @@ LINES = {
     "logged_values": [],
     "accumulated_values": ["unlike on one machine, the calls of on_train_batch_end do not alternate"],
     "renewed_metrics": [],
+    "correlation": [],
     "rare_values": ["the logged 'rare' may differ", "arrived some steps late"],
     "counter": ["the values in Module.total come from each host's own passes"],
     "list_made_in_step": [],

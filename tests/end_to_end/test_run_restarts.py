@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 
 import pytest
 from test_run import EXACT, FINETUNE, await_text, finish, hosts, warnings_in  # noqa: F401
@@ -111,6 +112,24 @@ def test_all_hosts_stop_in_a_second_training_and_the_first_keeps_its_result(host
     assert "resuming after step 21" in output
     assert "a single sample" not in output
     assert "Warning" not in output.replace("Warning: mtime", "")  # Transformers 4 gives that one alone too.
+    hosts.assert_as_alone(script)
+
+
+def test_a_new_first_host_gets_the_best_model_and_promises_nothing_about_earlier_steps(hosts):  # noqa: F811
+    best = {
+        "load_best_model_at_end": True,
+        "greater_is_better": True,
+        "save_strategy": "epoch",
+        "num_train_epochs": 4,
+    }
+    script = [FINETUNE, "--arguments", json.dumps(best)]
+    (mistake := hosts.disk(0) / "fail12").touch()
+    finish(hosts.start_both(*EXACT, *script), 1)
+    shutil.rmtree(mistake.parent)
+    output = "".join(finish(hosts.start_both(*script)))
+    assert "resuming after step 1" in output
+    assert "the same model" not in output
+    assert "steps from the point of resuming on" in " ".join(output.split())
     hosts.assert_as_alone(script)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import logging
 import pickle
+from contextlib import nullcontext
 
 import least_squares
 import numpy as np
@@ -143,17 +144,17 @@ def test_other_attributes_are_forwarded_and_copies_are_refused():
     SimulatedCluster(2).run(body)
 
 
-def test_a_step_of_the_inner_optimizer_is_reported():
+def test_a_step_of_the_inner_optimizer_is_refused():
     def body(communicator):
         model, optimizer = with_sgd(communicator)
         train(communicator, model, optimizer.wrapped, range(2))
 
-    with pytest.warns(UserWarning, match=r"SGD.step\(\) was called directly"):
+    with pytest.raises(ValueError, match=r"SGD.step\(\) was called directly"):
         SimulatedCluster(2).run(body)
 
 
-@pytest.mark.parametrize(("rate", "warns"), [(0.1, True), (0.0, False)])
-def test_updates_by_hand_are_reported_and_a_long_accumulation_is_not(rate, warns, recwarn):
+@pytest.mark.parametrize("rate", [0.1, 0.0])
+def test_updates_by_hand_are_refused_and_a_long_accumulation_is_not(rate):
     def body(communicator):
         model = nn.Linear(2, 1)
         plain = torch.optim.SGD(model.parameters())
@@ -165,8 +166,8 @@ def test_updates_by_hand_are_reported_and_a_long_accumulation_is_not(rate, warns
                 each.data = each.data - rate * each.grad
         optimizer.close()
 
-    SimulatedCluster(2).run(body)
-    assert any("has not called step()" in str(each.message) for each in recwarn) == warns
+    with pytest.raises(ValueError, match="has not called step") if rate else nullcontext():
+        SimulatedCluster(2).run(body)
 
 
 def test_sparse_adam_equals_one_process():

@@ -16,6 +16,7 @@ from torch import nn
 
 from pushreduce.algorithms.auto.candidates import WHITENED, Candidate, too_many_workers
 from pushreduce.algorithms.auto.choice import Choice
+from pushreduce.algorithms.auto.explanation import since_resuming
 from pushreduce.algorithms.auto.facts import Job, Pace
 from pushreduce.algorithms.auto.joining_choice import first_choice
 from pushreduce.algorithms.base.initial_model import keeping
@@ -83,6 +84,7 @@ class AutomaticChoice:
         """Whether no step has yet to be timed for the choice."""
         self.is_adopted = False
         """Whether the choice comes from measurements or from a loaded state, so that a saved state must hold it."""
+        self.is_resumed = False
         self.has_named_model = False
         """Whether the user has been told which model the job gives, and so of the `job`'s differences so far."""
         self.shares: Shares | None = None
@@ -179,7 +181,9 @@ class AutomaticChoice:
 
     def _say(self, lines: str) -> None:
         if self._communicator.rank == 0:
-            say_above_bars(textwrap.indent(lines, "pushreduce: "))
+            say_above_bars(
+                textwrap.indent(since_resuming(lines) if self.is_resumed else lines, "pushreduce: ")
+            )
 
 
 class JoiningChoice(AutomaticChoice):

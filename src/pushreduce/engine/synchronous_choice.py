@@ -34,8 +34,9 @@ class SynchronousChoice(AutomaticChoice):
         """Leaves the job to its fastest host if it has lost time to it."""
         if self.is_adopted:
             return
-        if self._is_one_host and clock.num_steps == NUM_TIMED_STEPS:  # The first steps complete the `job`.
-            size = self._communicator.size
+        size = self._communicator.size
+        # The first steps complete the `job`.
+        if self._is_one_host and size > 1 and clock.num_steps == NUM_TIMED_STEPS:
             self.has_named_model = True
             self._say(
                 f"the ranks of a single host average exactly, so you get {result_of(self.job)}"

@@ -23,6 +23,7 @@ from typing import NamedTuple, NoReturn, cast
 import torch
 from torch import nn
 
+from pushreduce.algorithms.auto.explanation import since_resuming
 from pushreduce.algorithms.base.progress import phase
 from pushreduce.communication.interface.agreement import AgreedError
 from pushreduce.communication.interface.communicator import Communicator
@@ -400,7 +401,7 @@ class TrainingLoop(Run):
         self._times.end_step(partial(self._add_times, facts, part))
         if self.parts is not None:
             self.parts.end_step()
-        report_width(self.algorithm, self._job, partial(logger.info, "%s"))
+        report_width(self.algorithm, self._job, self._say_width)
         if self._fastest_host is not None and self.divided_order is not None:
             self._fastest_host.add_step(self.algorithm, self.divided_order.shares)
         self._losses.add(loss, facts)
@@ -409,6 +410,9 @@ class TrainingLoop(Run):
     def _has_rejoined(self) -> bool:
         """Returns whether this host has taken over the job's model since its last step began."""
         return self._worker.live is not None and self._worker.live.generation != self._generation
+
+    def _say_width(self, line: str) -> None:
+        logger.info("%s", since_resuming(line) if self.settings.resume else line)
 
     def _add_times(self, facts: StepFacts, part: StepPlan | None, times: Times) -> None:
         facts.update(cast(StepFacts, times))

@@ -20,6 +20,7 @@ import torch
 from torch import nn
 
 from pushreduce import algorithms, workloads
+from pushreduce.algorithms.auto.explanation import since_resuming
 from pushreduce.algorithms.base.rank_local import keep_unmatched_local, unsaved_buffers
 from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
@@ -181,7 +182,7 @@ def run_rank(
         for line in filter(None, [fallback, adaptation] if communicator.rank == 0 else []):
             logger.info("%s", line)
         if choice is not None and communicator.rank == 0:
-            logger.info("%s", choice.reason)
+            logger.info("%s", since_resuming(choice.reason) if settings.resume else choice.reason)
             if choice.warning:
                 logger.warning("%s", choice.warning)
         loop = build_on_all(

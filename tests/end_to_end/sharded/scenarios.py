@@ -469,8 +469,10 @@ def a_partial_load_keeps_all_hosts_steps():
 def writes_and_direct_steps_are_reported():
     optimizer = wrap(model := new_model(), "slowmo")
     train(model, optimizer, range(2))
-    with pytest.warns(UserWarning, match="step.. was called directly"):
+    with pytest.raises(ValueError, match=r"step.. was called directly"):
         optimizer.wrapped.step()
+    with torch.no_grad():
+        next(model.parameters()).add_(1)
     with pytest.warns(UserWarning, match="repeat it inside consensus"):
         end(model, optimizer)
 

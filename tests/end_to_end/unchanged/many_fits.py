@@ -305,6 +305,25 @@ def renewed_metrics():
 
 
 @job
+def correlation():
+    class Module(Plain):
+        def __init__(self):
+            super().__init__()
+            self.updated = torchmetrics.PearsonCorrCoef()
+            self.called = torchmetrics.PearsonCorrCoef()
+
+        def training_step(self, batch, batch_idx):
+            self.updated.update(batch[0][:, 0], target=batch[0][:, 1])
+            self.called(batch[0][:, 0], batch[0][:, 2])
+            return super().training_step(batch, batch_idx)
+
+        def on_train_epoch_end(self):
+            self.seen.append([self.updated.compute(), self.called.compute()])
+
+    return fit(Module())
+
+
+@job
 def rare_values():
     class Module(Plain):
         def training_step(self, batch, batch_idx):

@@ -7,6 +7,7 @@ script is written for DDP, or if there is no job, which means that each rank has
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 
 from pushreduce.algorithms.auto.candidates import MAX_BLOCKED_SHARE, WHITENED, Candidate
@@ -107,6 +108,11 @@ def same_as(reference: str) -> str:
     if job_facts.are_differences_allowed():
         return f"{reference} steps, except that the hosts may differ ({job_facts.ALLOW})"
     return f"the same model as {reference}"
+
+
+def since_resuming(line: str) -> str:
+    """Limits a line's promise to the steps of this start. The earlier ones may have been rounded, or local steps."""
+    return re.sub(r"the same model as (DDP's|one machine's)", r"\1 steps from the point of resuming on", line)
 
 
 def unlike_ddp(*, has_equal_weights: bool) -> str:

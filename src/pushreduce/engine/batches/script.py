@@ -12,6 +12,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from pushreduce.algorithms.auto.explanation import since_resuming
 from pushreduce.algorithms.auto.facts import Job
 from pushreduce.communication.interface.agreement import agree, build_on_all
 from pushreduce.communication.interface.errors import UsageError
@@ -112,6 +113,7 @@ class ScriptBatches:
         self._has_own_pace = has_own_pace
         device = worker.algorithm.parameters.device
         self._clock = meter.clock if meter else StepClock(worker.coordinator.stopwatch, device)
+        self._is_resumed = False
         self._meter = meter or self._new_meter()
         self._notice = EqualStepsNotice(worker, self._clock, is_automatic=automatic is not None)
         """The notice that tells the user how much time equal batches waste on ranks of unequal speeds."""
@@ -252,6 +254,9 @@ class ScriptBatches:
             self.schedule_check.before_step()
         if not self._clock.num_steps:
             self._clock.num_earlier_steps = self._clock.num_earlier_steps or steps_in_state(self._optimizer)
+            self._is_resumed = bool(self._clock.num_earlier_steps) or self._worker.loaded is not None
+            if self._automatic is not None:
+                self._automatic.is_resumed = self._is_resumed
         with self._worker.keeping_books():
             if self._automatic is not None and not self._automatic.is_final:
                 self._automatic.end_passes()
@@ -269,11 +274,14 @@ class ScriptBatches:
         if self.schedule_check is not None:
             self.schedule_check.after_step()
 
+    def _say_width(self, line: str) -> None:
+        say_above_bars(f"pushreduce: {since_resuming(line) if self._is_resumed else line}")
+
     def _report_speed(self) -> None:
         """Gives the meter a step, and tells it and the user of a new width or choice."""
         automatic = self._automatic
         is_new_width = (automatic is None or automatic.is_final) and report_width(
-            self._worker.algorithm, self._job, lambda line: say_above_bars(f"pushreduce: {line}")
+            self._worker.algorithm, self._job, self._say_width
         )
         if is_new_width and automatic is not None:
             automatic.has_named_model = True

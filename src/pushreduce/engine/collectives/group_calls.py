@@ -169,6 +169,9 @@ class GroupCalls(_Base):
         self, name: str, tensor: torch.Tensor, opts: Any, *, is_in_place: bool = False
     ) -> Later[torch.Tensor]:
         operation = "sum" if opts is None else opts.reduceOp.op.name.lower()
+        if operation == "premul_sum":
+            _, factor = opts.reduceOp.__getstate__()
+            tensor, operation, is_in_place = tensor.detach() * factor, "sum", False
         if tensor.is_sparse and operation == "sum":
             return self._sum_sparse(name, tensor.detach().coalesce())
         return self._reduce(

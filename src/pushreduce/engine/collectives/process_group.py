@@ -196,6 +196,11 @@ def coordinate_calls(coordinator: Coordinator, is_ours: Callable[[Any], bool]) -
     wrap_calls(patches.COLLECTIVES, wait_first)
 
 
+def parameters_of(name: str) -> list[str]:
+    """Returns those of torch's own collective function. The script may have put a wrapper without any in its place."""
+    return list(inspect.signature(getattr(dist.distributed_c10d, name)).parameters)
+
+
 def wrap_calls(
     names: Sequence[str], wrapper: Callable[[str, Any, functools.partial[Any]], Any], layer: str = ""
 ) -> None:
@@ -213,7 +218,7 @@ def wrap_calls(
     with patches.together():
         for name in names:
             if hasattr(dist, name):
-                position = list(inspect.signature(getattr(dist, name)).parameters).index("group")
+                position = parameters_of(name).index("group")
                 patches.install(
                     f"torch.distributed:{name}", functools.partial(wrapped, name, position), layer=layer
                 )

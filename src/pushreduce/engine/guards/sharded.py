@@ -24,7 +24,7 @@ from pushreduce.engine.guards.carry_over import restart_from_other_parameters
 from pushreduce.engine.guards.guard import Drain, Guard, WeightsGuard
 from pushreduce.engine.guards.restart import Report, restart
 from pushreduce.engine.guards.script_worker import ScriptWorker
-from pushreduce.engine.guards.updates import warn_of_direct_step
+from pushreduce.engine.guards.updates import refuse_direct_step
 from pushreduce.engine.model_state.extra_state import share_extra_state
 from pushreduce.engine.restoring import LoadedState
 from pushreduce.engine.sharding.lockstep import Activity
@@ -53,7 +53,7 @@ class ShardGuard(WeightsGuard):
         # The coordinator cannot see a rank that waits in a forward pass instead of making the call.
         worker.coordinator.before_call = partial(self._lockstep.gather, Activity.CALL)
         self._hooks = [
-            part.register_step_pre_hook(self._warn_if_direct) for part in parts_of(worker.optimizer)
+            part.register_step_pre_hook(self._refuse_if_direct) for part in parts_of(worker.optimizer)
         ]
         for module in worker.model.modules():
             self._hooks.append(module.register_load_state_dict_pre_hook(refuse_other_shards))
@@ -68,9 +68,9 @@ class ShardGuard(WeightsGuard):
     def _note_load(self, *_: object) -> None:
         self._worker.loaded = self._worker.loaded or LoadedState()
 
-    def _warn_if_direct(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+    def _refuse_if_direct(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if not self._weights.is_updating and self._has_peers:
-            warn_of_direct_step(optimizer)
+            refuse_direct_step(optimizer)
 
     # -- steps and drains ------------------------------------------------------------------------------------------
 

@@ -1,8 +1,7 @@
-"""Runs the wrapped optimizer for an algorithm, and notices when a script trains without the algorithm."""
+"""Runs the wrapped optimizer for an algorithm, and stops a script that trains without the algorithm."""
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -67,7 +66,7 @@ class Updates(Guard):
             and type(part).__module__.split(".")[:2] != ["torch", "optim"]
         ]
         self._hooks = [
-            part.register_step_pre_hook(self._warn_if_direct)
+            part.register_step_pre_hook(self._refuse_if_direct)
             for part in self._parts
             if self._needs_the_algorithm and torch_private.has_step_hooks(part)
         ]
@@ -79,7 +78,7 @@ class Updates(Guard):
         self._passes_at_start = self._passes.count
         self._is_watching = self._needs_the_algorithm
         if self._is_watching:
-            self._passes.listen(self._warn_if_by_hand)
+            self._passes.listen(self._refuse_if_by_hand)
         algorithm.active_updater.step_optimizer = self._update
 
     def guarded(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
@@ -135,36 +134,38 @@ class Updates(Guard):
         finally:
             self.is_updating = False
 
-    def _warn_if_direct(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+    def _refuse_if_direct(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         if not self.is_updating:
-            self._stop_watching()
-            warn_of_direct_step(optimizer)
+            refuse_direct_step(optimizer)
 
-    def _warn_if_by_hand(self) -> None:
+    def _refuse_if_by_hand(self) -> None:
         num_passes = self._passes.count - self._passes_at_start
         if num_passes == _COMPARED_PASSES[0]:
             self._checksums = checksums_of(self._watched)
         elif num_passes == _COMPARED_PASSES[1] and checksums_of(self._watched) != self._checksums:
             optimizer = remedy("the DistributedOptimizer", if_unchanged="its optimizer")
-            warnings.warn(
+            raise UsageError(
                 f"the script changes its weights between backward passes, but has not called step() of {optimizer}, "
-                "so this rank trains alone and exchanges nothing: let step() make the update",
-                stacklevel=1,
+                "so each rank would train alone: let step() make the update"
             )
 
     def _stop_watching(self) -> None:
         if self._is_watching:
             self._is_watching = False
-            self._passes.stop_listening(self._warn_if_by_hand)
+            self._passes.stop_listening(self._refuse_if_by_hand)
 
 
-def warn_of_direct_step(optimizer: torch.optim.Optimizer) -> None:
-    """Warns that the script has called the wrapped optimizer's `step()`. Call it from an optimizer's step hook."""
-    advice = remedy(
-        "call step() of the DistributedOptimizer that wraps it", if_unchanged="let the trainer take the step"
-    )
-    warnings.warn(
-        f"{type(optimizer).__name__}.step() was called directly, so this rank trains alone and exchanges "
-        f"nothing: {advice}",
-        stacklevel=4,
-    )
+def refuse_direct_step(optimizer: torch.optim.Optimizer) -> None:
+    """Raises UsageError before the script's own call of the wrapped optimizer's `step()` changes any weight.
+
+    A step without gradients or without a learning rate is allowed, because some libraries create the state that way.
+    """
+    groups = (group for group in optimizer.param_groups if group.get("lr") != 0)
+    if any(parameter.grad is not None for group in groups for parameter in group["params"]):
+        advice = remedy(
+            "call step() of the DistributedOptimizer that wraps it",
+            if_unchanged="let the trainer take the step",
+        )
+        raise UsageError(
+            f"{type(optimizer).__name__}.step() was called directly, so each rank would train alone: {advice}"
+        )

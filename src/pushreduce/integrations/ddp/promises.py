@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from functools import cache
 
-from pushreduce.algorithms.auto.explanation import same_as
+from pushreduce.algorithms.auto.explanation import same_as, since_resuming
 from pushreduce.communication.runtime.job import job_facts
 from pushreduce.engine import process
 from pushreduce.engine.notices import say_above_bars
+
+is_resumed = False
+"""Whether the script has loaded an optimizer's state before its first step."""
 
 
 def say_ddp_averages(cause: str) -> None:
@@ -21,7 +24,7 @@ def say_ddp_averages(cause: str) -> None:
 def say(line: str) -> None:
     """Prints a line on rank 0."""
     if process.rank() == 0:
-        say_above_bars(f"pushreduce: {line}")
+        say_above_bars(f"pushreduce: {since_resuming(line) if is_resumed else line}")
 
 
 @cache

@@ -170,11 +170,10 @@ def _watch_calls(coordinator: Coordinator) -> None:
         with coordinator.stopwatch.waiting("link", buffers[0].device) if buffers else nullcontext():
             original(group, buffers, *arguments)
 
-    def watch_gathers(module: str, positions: Mapping[str, int]) -> None:
-        for name, position in positions.items():
-            if function := getattr(sys.modules[module], name, None):
-                argument = list(inspect.signature(function).parameters)[position]
-                patches.install(f"{module}:{name}", partial(count_gather, position, argument), layer="ddp")
+    def watch_functional_gathers() -> None:
+        for name in patches.FUNCTIONAL_GATHERS:
+            if hasattr(sys.modules[_FUNCTIONAL], name):
+                patches.install(f"{_FUNCTIONAL}:{name}", partial(count_gather, 0, "self"), layer="ddp")
 
     process_group.coordinate_calls(
         coordinator, lambda group: isinstance(group, process_group.ProcessGroupOverMPI)
@@ -182,10 +181,11 @@ def _watch_calls(coordinator: Coordinator) -> None:
     patches.install("torch.distributed:all_reduce", count_reduction, layer="ddp")
     # DDP sends rank 0's buffers in this way before each forward pass.
     patches.install("torch.distributed:_broadcast_coalesced", time_buffers, in_all_modules=False, layer="ddp")
-    watch_gathers("torch.distributed", _GATHERED_ARGUMENTS)
-    patches.after_import(
-        _FUNCTIONAL, partial(watch_gathers, _FUNCTIONAL, dict.fromkeys(patches.FUNCTIONAL_GATHERS, 0))
-    )
+    for name, position in _GATHERED_ARGUMENTS.items():
+        if hasattr(dist, name):
+            counting = partial(count_gather, position, process_group.parameters_of(name)[position])
+            patches.install(f"torch.distributed:{name}", counting, layer="ddp")
+    patches.after_import(_FUNCTIONAL, watch_functional_gathers)
 
 
 @contextmanager

@@ -40,7 +40,7 @@ from pushreduce.engine.speed.step_clock import StepClock, steps_in_state
 from pushreduce.engine.uncompiled import uncompiled
 from pushreduce.engine.utilisation import UtilisationMeter
 from pushreduce.engine.worker import unfrozen
-from pushreduce.integrations.ddp import connection, resumption, shared_files, torch_group, wrappers
+from pushreduce.integrations.ddp import connection, promises, resumption, shared_files, torch_group, wrappers
 from pushreduce.integrations.ddp.bucket_averager import REFERENCE
 from pushreduce.integrations.ddp.checkpoints import Checkpoints
 from pushreduce.integrations.ddp.default_hook import DefaultHooks
@@ -348,6 +348,7 @@ class Training:
         if not self._have_compared_resume_points:
             self._have_compared_resume_points = True
             resume_point = self._resume_points.get(optimizer, ResumePoint())
+            promises.is_resumed = resume_point.num_loads > 0
             resumption.compare(
                 coordinator_of(process.own_communicator()),
                 resume_point,

@@ -187,6 +187,7 @@ class LastStep:
                 else f"resuming after step {saved_step}"
             )
             say(f"pushreduce: {action}. To start afresh, {state_file.how_to_delete(self._path.parent)}")
+        self._fetch_best_model()
         tensors = dict([*trainer.model.named_parameters(), *trainer.model.named_buffers()])
         for name, values in self._restored.pop("weights").items():
             tensors[name].data.copy_(values)  # Autograd forbids an in-place change of a parameter itself.
@@ -208,6 +209,21 @@ class LastStep:
             torch.save(self._restored["generators"], f"{folder}/{STATES_FILE}")
             yield folder
 
+    def _fetch_best_model(self) -> None:
+        """Gives the best checkpoint to the hosts that have arrived since it was written. It is collective."""
+        arguments = self._trainer.args
+        best = self._restored["trainer"].get("best_model_checkpoint")
+        if not (best and arguments.load_best_model_at_end) or self._was_finished:
+            return
+        folder = Path(arguments.output_dir, Path(best).name)
+        if not state_file.fetch_model(folder, self._ranks):
+            self._restored["trainer"].update(best_metric=None, best_global_step=None)
+            if self._ranks.local_rank == 0:
+                say(
+                    f"pushreduce: warning: no host has {folder}, so load_best_model_at_end takes the best of the later "
+                    "checkpoints. To include that one, stop the job and copy it to any host"
+                )
+
     def _trainer_state(self) -> TrainerState:
         """Returns the restored `TrainerState`, with the path that its best checkpoint has on this host."""
         state = TrainerState()
@@ -215,7 +231,7 @@ class LastStep:
         if state.best_model_checkpoint:
             name = Path(state.best_model_checkpoint).name
             folder = os.path.join(self._trainer.args.output_dir, name)
-            # A host that joined after the best checkpoint was written does not have it.
+            # Without `load_best_model_at_end`, a host that has joined later does not get it.
             state.best_model_checkpoint = folder if os.path.isdir(folder) else None
         return state
 

@@ -8,6 +8,7 @@ one tensor at a time is copied.
 from __future__ import annotations
 
 import struct
+import tempfile
 import zlib
 from contextlib import closing
 from pathlib import Path
@@ -144,6 +145,35 @@ def fetch_newest(choice: StateChoice, ranks: Communicator) -> int:
 
         agree(ranks, fetch)  # The source waits here, so its exchange stays open until all copies are done.
     return newest
+
+
+def fetch_model(folder: Path, ranks: Communicator) -> bool:
+    """Copies the model in a trainer's checkpoint to the hosts that lack it. Returns False if none has it.
+
+    It is collective. Pickled files do not travel.
+    """
+    have_it = ranks.allgather(folder.is_dir())
+    if all(have_it) or not any(have_it):
+        return all(have_it)
+    source_rank = have_it.index(True)
+    with closing(FileExchange(ranks.open_byte_channel(), folder.parent)) as exchange:
+        exchange.while_waiting = client().stop_if_interrupted
+
+        def fetch() -> None:
+            if ranks.local_rank > 0 or have_it[ranks.rank]:
+                return
+            folder.parent.mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryDirectory(prefix=".", dir=folder.parent) as temporary:
+                (copy := Path(temporary, folder.name)).mkdir()
+                for name in exchange.listing(source_rank, [folder.name]):
+                    if name.endswith((".safetensors", ".json")):
+                        with (copy / Path(name).name).open("wb") as file:
+                            file.writelines(exchange.read(source_rank, [name]))
+                if not folder.is_dir():  # Two hosts may share a disk.
+                    copy.rename(folder)
+
+        agree(ranks, fetch)
+    return True
 
 
 def how_to_delete(folder: Path) -> str:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import itertools
-from bisect import bisect
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.utils.data import IterableDataset
+from transformers.trainer_utils import EvalPrediction
 
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
@@ -26,13 +27,16 @@ from pushreduce.integrations.transformers_trainer.divided_trainer import (
     replaced_method_clause,
 )
 from pushreduce.integrations.transformers_trainer.pass_logs import metrics_in
+from pushreduce.torch_private import tree_leaves
 
 if TYPE_CHECKING:
     from torch.utils.data import DataLoader
     from transformers.trainer import Trainer
 
-_GOLDEN_RATIO = 0.618034
-"""The fractional part of the golden ratio. Its multiples modulo 1 spread evenly over [0, 1), however many are taken."""
+_SHARE_OF_SLOW_RANK = 0.8
+"""The part of the fastest rank's share below which a rank would hold up an evaluation."""
+_MAX_PREDICTION_BYTES = 1 << 22
+"""The size up to which a slow rank 0 gets the predictions, so that the effects of `compute_metrics` are on its host."""
 
 
 def check(trainer: Trainer) -> None:
@@ -51,14 +55,13 @@ def check(trainer: Trainer) -> None:
         )
 
 
-def _ranks_in_turn(shares: Iterable[float]) -> Iterator[int]:
-    """Returns an endless sequence of ranks, in which each occurs in proportion to its share.
-
-    With the shares 0.75 and 0.25, it begins with 0, 0, 0, 1, 0, 0, 0, 0, 1.
-    """
-    # Each rank owns an interval of [0, 1) as long as its share, and gets the points that fall into it.
-    bounds = list(itertools.accumulate(shares))[:-1]
-    return (bisect(bounds, index * _GOLDEN_RATIO % 1) for index in itertools.count())
+def _ranks_in_turn(shares: Sequence[float]) -> Iterator[int]:
+    """Yields for each further batch the rank that would finish it first, given the ranks' speeds."""
+    counts = dict.fromkeys((rank for rank, share in enumerate(shares) if share > 0), 0)
+    while True:
+        rank = min(counts, key=lambda rank: (counts[rank] + 1) / shares[rank])
+        counts[rank] += 1
+        yield rank
 
 
 @contextmanager
@@ -191,56 +194,84 @@ class UnawareTrainer(DividedTrainer):
     def _evaluate(
         self, original: Callable[..., Any], loader: DataLoader, *arguments: Any, **keywords: Any
     ) -> Any:
-        """Wraps `evaluation_loop`, and divides its batches between the ranks if it computes only a loss.
-
-        Each rank counts a loss of 0 for the other ranks' batches, so that the ranks' results add up to the true loss.
-        Other metrics need all predictions, which would take longer to send than to compute. In that case every rank
-        evaluates all batches, and takes the metrics of rank 0.
-        """
+        """Wraps `evaluation_loop`, so that it takes no longer than on the fastest rank alone. It is collective."""
         trainer = self._trainer
-        is_divisible = (
-            keywords.get("prediction_loss_only")
-            and trainer.evaluation_loop.__module__ == "transformers.trainer"
-            and not replaced_method_clause(trainer, "prediction_step", "get_eval_dataloader")
-            and not isinstance(loader.dataset, IterableDataset)
-        )
+        evaluate = partial(original, loader, *arguments, **keywords)
         if self._divider.worker.is_closed:  # The training has ended, so each rank evaluates by itself.
-            return original(loader, *arguments, **keywords)
-        if not is_divisible:
-            output = original(loader, *arguments, **keywords)
-            output.metrics.update(broadcast_from_rank_0(output.metrics))  # All must stop early or none.
-            return output
-        # The shares of the training batches follow the ranks' speeds, and are the same on all ranks.
-        turns = _ranks_in_turn(self._divider.shares.recent_shares)
+            return evaluate()
+        is_plain = trainer.evaluation_loop.__module__ == "transformers.trainer"
+        if keywords.get("prediction_loss_only"):
+            is_replaced = replaced_method_clause(trainer, "prediction_step", "get_eval_dataloader")
+            if is_plain and not is_replaced and not isinstance(loader.dataset, IterableDataset):
+                return self._divide_loss(evaluate, f"{keywords['metric_key_prefix']}_loss")
+        # `predict` and a trainer's own `evaluate` go on to use the predictions.
+        uses_predictions = keywords.get("description") != "Evaluation" or not _has_plain_evaluate(trainer)
+        if is_plain and not uses_predictions:
+            return self._leave_to_fast_ranks(evaluate)
+        output = evaluate()
+        output.metrics.update(broadcast_from_rank_0(output.metrics))  # All must stop early or none.
+        return output
+
+    def _in_turns(self, evaluate: Callable[[], Any], turns: Iterator[int]) -> Any:
+        """Runs an evaluation in which the batches of other ranks have a loss of 0, and no predictions."""
 
         def in_turn(predict: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
             """Wraps `prediction_step`, which returns a batch's loss, logits and labels."""
             if next(turns) == self._rank:
                 return predict(*arguments, **keywords)
-            return torch.zeros((), device=trainer.args.device), None, None
+            return torch.zeros((), device=self._trainer.args.device), None, None
 
-        stopwatch = self._divider.worker.coordinator.stopwatch
-        with (
-            self._stages.serving("evaluation", prediction_step=in_turn),
-            stopwatch.during("divided_evaluation"),
-        ):
-            output = original(loader, *arguments, **keywords)
-        name = f"{keywords['metric_key_prefix']}_loss"
+        with self._stages.serving("evaluation", prediction_step=in_turn):
+            return evaluate()
+
+    def _divide_loss(self, evaluate: Callable[[], Any], name: str) -> Any:
+        """Divides the batches of an evaluation that yields only a loss. The ranks' results add up to that loss."""
+        with self._divider.worker.coordinator.stopwatch.during("divided_evaluation"):
+            # The shares of the training batches follow the ranks' speeds, and are the same on all ranks.
+            output = self._in_turns(evaluate, _ranks_in_turn(self._divider.shares.recent_shares))
         own_loss = output.metrics.pop(name, 0.0)  # Without labels, there is no loss.
         if total := sum(self._gather_with_metrics(own_loss)):
             output.metrics[name] = total
         return output
 
-    def _gather_with_metrics(self, loss: float) -> list[float]:
-        """Returns all ranks' losses, and gives a trainer of TRL the metrics of all their batches. It is collective."""
+    def _leave_to_fast_ranks(self, evaluate: Callable[[], Any]) -> Any:
+        """Lets the fast ranks evaluate all batches, because predictions may take longer to send than to compute."""
+        trainer = self._trainer
+        shares = self._divider.shares.recent_shares
+        fast = [rank for rank, share in enumerate(shares) if share >= _SHARE_OF_SLOW_RANK * max(shares)]
+        compute_metrics = trainer.compute_metrics
+        calls = []
+
+        def noting(predictions: Any, **keywords: Any) -> Any:
+            calls.append((dict(vars(predictions)), keywords))
+            return compute_metrics(predictions, **keywords)
+
+        is_sender = self._rank == fast[0] != 0 and compute_metrics and not trainer.args.batch_eval_metrics
+        with overriding(trainer, compute_metrics=noting if is_sender else compute_metrics):
+            output = self._in_turns(evaluate, itertools.repeat(self._rank if self._rank in fast else fast[0]))
+        is_small = sum(getattr(leaf, "nbytes", 0) for leaf in tree_leaves(calls)) <= _MAX_PREDICTION_BYTES
+        with self._divider.worker.coordinator.without_time_limit():
+            metrics, calls = self._gather_with_metrics([output.metrics, calls if is_small else []])[fast[0]]
+        for attributes, keywords in calls if self._rank == 0 else ():
+            predictions = EvalPrediction(None, None)
+            vars(predictions).update(attributes)
+            compute_metrics(predictions, **keywords)
+        return output._replace(metrics=dict(metrics))  # All must stop early or none.
+
+    def _gather_with_metrics(self, own: Any) -> list[Any]:
+        """Returns all ranks' values, and gives a trainer of TRL the metrics of all their batches. It is collective."""
         # These are the lists of values that TRL collects by name until it logs, or None for another trainer.
         trl_metrics = metrics_in(self._trainer, "eval")
         by_rank = self._divider.worker.coordinator.all_gather_object(
-            "the trainer's evaluation", [loss, dict(trl_metrics or {})]
+            "the trainer's evaluation", [own, dict(trl_metrics or {})]
         )
         if trl_metrics is not None:
             trl_metrics.clear()
             for _, metrics in by_rank:
                 for name, values in metrics.items():
                     trl_metrics[name] += values
-        return [rank_loss for rank_loss, _ in by_rank]
+        return [value for value, _ in by_rank]
+
+
+def _has_plain_evaluate(trainer: Trainer) -> bool:
+    return type(trainer).evaluate.__module__.startswith(("transformers.trainer", "trl."))

@@ -1,7 +1,8 @@
 """Gives the metrics of torchmetrics the updates of whole micro-batches, although a rank computes only some rows.
 
 The forward and backward pass of a rank's rows runs while each metric is `emptied`, so that `addition_to` can read what
-this pass alone has added. The ranks merge their additions, and each of them then calls `add` with the result.
+this pass alone has added. The ranks merge their additions, and each of them then calls `add` with the result. If
+its states cannot be added up, as those of a correlation, the addition consists of the pass's calls with their rows.
 
 A metric of torchmetrics keeps its states, such as a count of correct predictions, as attributes. By their names, its
 `_defaults` has their initial values, and its `_reductions` has the functions that combine them.
@@ -22,19 +23,19 @@ from torchmetrics.utilities.data import dim_zero_cat, dim_zero_max, dim_zero_min
 from pushreduce.integrations.overrides import overriding, wrapping
 
 
-def mergeable_metrics(model: nn.Module) -> dict[str, Any]:
-    """Returns the model's metrics whose states can be combined from separate updates, by their paths in the model."""
+def metrics_of(model: nn.Module) -> dict[str, Any]:
+    """Returns the model's metrics by their paths. Those that wrap others have no states of their own."""
+    metrics = ((path, module) for path, module in model.named_modules() if isinstance(module, Metric))
     return {
-        path: module
-        for path, module in model.named_modules()
-        if isinstance(module, Metric) and _is_mergeable(module)
+        path: each
+        for path, each in metrics
+        if not any(isinstance(child, Metric) for child in each.children())
     }
 
 
 def _is_mergeable(metric: Any) -> bool:
-    """Returns whether a metric wraps no other, and each of its states is a sum, a maximum, a minimum or a list."""
-    is_wrapper = any(isinstance(child, Metric) for child in metric.children())
-    return not is_wrapper and all(
+    """Returns whether each state of a metric is a sum, a maximum, a minimum or a list."""
+    return all(
         reduction in (dim_zero_sum, dim_zero_max, dim_zero_min, dim_zero_cat)
         or (reduction is None and isinstance(metric._defaults[name], list))
         for name, reduction in metric._reductions.items()
@@ -42,25 +43,33 @@ def _is_mergeable(metric: Any) -> bool:
 
 
 @contextmanager
-def emptied(metric: Any, on_reading: Callable[[], None], on_reset: Callable[[], None]) -> Iterator[None]:
+def emptied(metric: Any, on_reading: Callable[[], None], on_reset: Callable[[], None]) -> Iterator[list[Any]]:
     """Returns a context in which the metric has its initial state. Afterwards it has its earlier state again.
+
+    It yields a list that gets the method's name, the arguments and the keywords of each update.
 
     Args:
         on_reading: Is called when the script calls the metric's `compute`.
         on_reset: Is called when the script calls the metric's `reset`.
     """
 
-    # `wrapping` passes each of these two the metric's own method as `original`.
+    # `wrapping` passes each of these the metric's own method as `original`.
     def reporting(report: Callable[[], None], original: Callable[[], Any]) -> Any:
         report()
         return original()
 
     def forward(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         # `Metric.forward` itself calls `reset` and `compute` to get its batch's value, which must not be reported.
+        calls.append(("forward", arguments, keywords))
         with overriding(metric, **unreported):
             return original(*arguments, **keywords)
 
-    unreported = {"compute": metric.compute, "reset": metric.reset}  # They are not yet wrapped here.
+    def update(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        calls.append(("update", arguments, keywords))
+        return original(*arguments, **keywords)
+
+    calls: list[Any] = []
+    unreported = {name: getattr(metric, name) for name in ("compute", "reset", "update")}  # Not yet wrapped.
     empty: dict[str, Any] = {
         name: [] if isinstance(default, list) else default.to(metric.device, copy=True)
         for name, default in metric._defaults.items()
@@ -70,11 +79,12 @@ def emptied(metric: Any, on_reading: Callable[[], None], on_reset: Callable[[], 
         wrapping(
             metric,
             forward=forward,
+            update=update,
             compute=partial(reporting, on_reading),
             reset=partial(reporting, on_reset),
         ),
     ):
-        yield
+        yield calls
 
 
 @contextmanager
@@ -93,8 +103,10 @@ def ungrouped(model: nn.Module) -> Iterator[None]:
         yield
 
 
-def addition_to(metric: Any) -> dict[str, Any]:
+def addition_to(metric: Any, calls: list[Any]) -> dict[str, Any]:
     """Returns an emptied metric's state after a pass, its number of updates, and whether `forward` was called."""
+    if not _is_mergeable(metric):
+        return {"calls": calls}
     state = _state_of(metric)
     for name, value in state.items():
         if isinstance(value, list) and value and metric._reductions[name] is dim_zero_cat:
@@ -105,6 +117,10 @@ def addition_to(metric: Any) -> dict[str, Any]:
 @torch.no_grad()
 def add(metric: Any, addition: dict[str, Any]) -> None:
     """Adds a result of `addition_to` to a metric, as if the pass had updated that metric."""
+    if "calls" in addition:
+        for method, arguments, keywords in addition["calls"]:
+            getattr(metric, method)(*arguments, **keywords)
+        return
     # The metric first holds only the addition. `_reduce_states` then merges its earlier state back in.
     earlier = _state_of(metric)
     for name, value in addition["state"].items():

@@ -127,7 +127,7 @@ class Recorder:
         outline = _Outline(
             logs=[], metrics={}, resets=[], emptied=[], appended=[], differences=[], outputs={}, settings=[]
         )
-        metrics = metric_states.mergeable_metrics(self._module)  # A hook may have replaced some.
+        metrics = metric_states.metrics_of(self._module)  # A hook may have replaced some.
         groups_before = [dict(group) for group in self._groups]
         ends = {path: _ListEnd.of(items) for path, items in self._lists().items()}
         earlier_items = {path: list(items) for path, items in self._lists().items()} if begins_epoch else {}
@@ -138,15 +138,18 @@ class Recorder:
             was_stopping = self._trainer.should_stop
             stack.enter_context(_noting_direct_logs(self._trainer.loggers, outline.differences))
             stack.enter_context(metric_states.ungrouped(self._module))
+            calls = {}
             for path, metric in metrics.items():
                 clause = f"{path}.compute() in training_step covers only its own pass"
                 on_reading = partial(outline.differences.append, clause)
                 on_reset = partial(outline.resets.append, path)
-                stack.enter_context(metric_states.emptied(metric, on_reading, on_reset))
+                calls[path] = stack.enter_context(metric_states.emptied(metric, on_reading, on_reset))
             outputs = run()
             for path, metric in metrics.items():
                 if metric._update_count:
-                    outline.metrics[path] = outline_of(metric_states.addition_to(metric), path, arrays)
+                    outline.metrics[path] = outline_of(
+                        metric_states.addition_to(metric, calls[path]), path, arrays
+                    )
             stops = bool(self._trainer.should_stop) and not was_stopping
         self._take_appended(ends, earlier_items, outline, arrays)
         self._take_settings(groups_before, outline, arrays)
