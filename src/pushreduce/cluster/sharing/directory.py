@@ -86,6 +86,7 @@ class SharedDirectory:
         self._early: list[tuple[Peer, Message]] = []
         """The messages about changes that have come before this host could handle them."""
         self._board: Board | None = None
+        self._gate: GateServer | None = None
         self._disk_index = index
         self._has_record = record.PATH.exists()
         self._num_stages = 0
@@ -205,7 +206,8 @@ class SharedDirectory:
         self._find_common_folders(list(watcher.mounts))
         self._meet()
         descriptors = notifications.descriptor, board.descriptor
-        stack.callback(GateServer(self._gate_path, descriptors, rank_ids, self._events.put).close)
+        self._gate = GateServer(self._gate_path, descriptors, rank_ids, self._events.put)
+        stack.callback(self._gate.close)
         disk = stack.enter_context(closing(Disk()))
         peers = list(self._peers.values())
         return Exchange(

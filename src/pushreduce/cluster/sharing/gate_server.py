@@ -52,7 +52,7 @@ class GateServer:
         self._on_wait = on_wait
         self._rank_ids = rank_ids
         self._connections: list[socket.socket] = []
-        """Those of the waiting ranks, who must go on waiting after an error until the agent ends them."""
+        """Those of the waiting ranks. They outlast `close`, so that the agent ends a rank before that can fail."""
         self._listener = socket.create_server(path, family=socket.AF_UNIX)
         self._thread = threading.Thread(target=self._serve, name="file gate", daemon=True)
         self._thread.start()
@@ -81,7 +81,6 @@ class GateServer:
     def close(self) -> None:
         self._listener.shutdown(socket.SHUT_RDWR)
         self._thread.join()
-        for each in self._listener, *self._connections:
-            each.close()
+        self._listener.close()
         for path in self._path, *glob.glob(f"{glob.escape(self._path)}-*"):  # The others are stand-ins.
             os.unlink(path)
