@@ -64,6 +64,7 @@ ORDINARY = {
     "loss_per_token.csv": "1,2.5\n",
     "guides.csv": "id,guide\n1,ACCATGGCTAGCTAGGATCC\n",
     "metrics.json": '{"eval_highs_and_lows_mean_absolute_error_per_day_total": 0.3}',
+    "model.py": "class Wav2Vec2ForTokenClassification(Wav2Vec2PreTrainedModel):\n    pass\n",
     "pinned.py": f'tokenizer_revision = "{KEY}"\nclient = OpenAI(api_key="EMPTY")\n',
     "logs/train.log": "step 1 tokens/s: 5000\n" * 100_000 + f"commit {KEY}\n",
     "data/rows.md5": KEY,

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from pathspec import GitIgnoreSpec
 
-from pushreduce.cluster.directory.ignore_file import NAMES_OF_SECRETS
+from pushreduce.cluster.directory.ignore_file import NAMES_OF_SECRETS, IgnoreFile
 
 if TYPE_CHECKING:
     from kingfisher_sdk import Scanner
@@ -49,17 +49,25 @@ _CHARACTERS_OF_CONTEXT = 80
 _SHORTEST_PASSWORD = 6
 
 
+class LikelyCredentials:
+    """The files of the working directory that may hold credentials."""
+
+    def __init__(self, ignore_file: IgnoreFile) -> None:
+        self._ignore_file = ignore_file
+
+    def includes(self, name: str) -> bool:
+        """Returns whether a file is suspect, and no line with ! names it. It raises OSError if it cannot be read."""
+        if self._ignore_file.is_wanted(name):
+            return False
+        if is_well_known(name) or _LIKELY.match_file(name):
+            return True
+        return any(_has_key(name, text) or _has_password(name, text) for text in _texts_of(name))
+
+
 def is_well_known(name: str) -> bool:
     """Returns whether a file has a well-known name of credentials, or whether a link leads from it to one."""
     target = os.path.relpath(os.path.realpath(name))
     return _WELL_KNOWN.match_file(name) or (target != name and _BEHIND_LINKS.match_file(target))
-
-
-def may_hold_credentials(name: str) -> bool:
-    """Returns whether a file is suspect. It raises OSError if it cannot be read."""
-    if is_well_known(name) or _LIKELY.match_file(name):
-        return True
-    return any(_has_key(name, text) or _has_password(name, text) for text in _texts_of(name))
 
 
 def holds_private_key(name: str) -> bool:
@@ -86,7 +94,9 @@ def _has_key(name: str, text: str) -> bool:
     for word in filter(lambda word: _RANDOM.search(word[0]), _LONG_WORD.finditer(text)):
         before = text[max(word.start() - _CHARACTERS_OF_CONTEXT, 0) : word.start()] or Path(name).stem
         names = [each for each in re.findall(r"\w+", before.rpartition("\n")[2]) if each != "str"][-3:]
-        if names and "/" not in word[0] and _is_name_of_secret(names[-1]):
+        # A class's name may have a digit or two, as in `Wav2Vec2PreTrainedModel`.
+        is_value = "/" not in word[0] and (before[-1:] in "'\"" or len(re.findall(r"\d+", word[0])) > 2)
+        if names and is_value and _is_name_of_secret(names[-1]):
             return True
         lines.add(f"{' '.join(names)}={word[0]}")
     return bool(_matching_rules("\n".join([text, *lines])))
@@ -97,7 +107,7 @@ def _is_name_of_secret(name: str) -> bool:
     from detect_secrets.plugins.keyword import KeywordDetector  # The import is slow.
 
     name = name.lower().replace("tokeniz", "").replace("tokens", "")  # Those belong to language models.
-    return any(KeywordDetector().analyze_string(f'{name} = "value"'))
+    return name == "login" or any(KeywordDetector().analyze_string(f'{name} = "value"'))
 
 
 def _has_password(name: str, text: str) -> bool:

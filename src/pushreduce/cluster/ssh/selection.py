@@ -15,7 +15,7 @@ from pushreduce.cluster.directory.ignore_file import (
     is_left_out_by_default,
     is_missed,
 )
-from pushreduce.cluster.directory.likely_credentials import holds_private_key, may_hold_credentials
+from pushreduce.cluster.directory.likely_credentials import LikelyCredentials, holds_private_key
 from pushreduce.cluster.directory.mistaken_lines import check_ignore_files
 from pushreduce.cluster.ssh.helper.files import Stamp, stamp_of
 from pushreduce.communication.interface.errors import UsageError
@@ -50,10 +50,9 @@ class Selection:
     def __init__(self) -> None:
         self._ignore_file = IgnoreFile()
         check_ignore_files(self._ignore_file)
+        likely = LikelyCredentials(self._ignore_file)
         # Each host asks about the same files. The stamp is in the key so that a changed file is read again.
-        self.may_hold_credentials = cache(
-            lambda name, _stamp: not self._ignore_file.is_wanted(name) and may_hold_credentials(name)
-        )
+        self.may_hold_credentials = cache(lambda name, _stamp: likely.includes(name))
         """Returns whether a file stays here unless the user agrees, because of its name or its content."""
 
     def listing(self, max_files: float = MAX_FILES) -> Listing:
