@@ -9,13 +9,16 @@ import random
 import shutil
 import subprocess
 import sys
+import threading
 from contextlib import ExitStack, suppress
 
 import pytest
 from sharing_hosts import LARGE, SECONDS, put, start, tree_of, wait_until  # noqa: F401
 from slow_cases import slow
 
+from pushreduce.cluster.sharing.messages import Changes
 from pushreduce.cluster.sharing.writers import MAX_REREAD_BYTES
+from pushreduce.communication.runtime.file_gate import PASS
 
 FAILING = """
 import errno, inotify_simple
@@ -237,7 +240,7 @@ def test_only_the_script_must_not_read_a_file_of_several_writers(start):
 def test_a_map_shows_what_another_host_has_written_through_its_own(start, tmp_path, size):
     for name in "ab":
         put(tmp_path / name, {"labels": bytes(size)})
-    a, b = group = start()
+    a, b = group = start(set_up="from pushreduce.cluster.sharing import writers; writers._PAUSE_FACTOR = 0")
     with mapped(a, "labels") as first, mapped(b, "labels") as second:
         group.barrier()
         assert group.bytes_sent() < 1000
@@ -249,6 +252,22 @@ def test_a_map_shows_what_another_host_has_written_through_its_own(start, tmp_pa
         group.barrier()
         with pytest.raises(ConnectionError, match="has read labels, although several"):
             group.barrier()
+
+
+def test_a_large_map_that_changes_at_every_call_travels_once_it_is_closed(start):
+    slow_copies = (
+        "from pushreduce.cluster.sharing import writers as w; w._LONG_WAIT_SECONDS, w._PAUSE_FACTOR = 0, 1e6"
+    )
+    a, b = group = start(set_up=slow_copies)
+    a.write("predictions", bytes(MAX_REREAD_BYTES + 1))
+    with mapped(a, "predictions") as predictions:
+        for batch in range(5):
+            predictions[batch] = 1
+            group.barrier()
+        assert b.must_ask_for("predictions")
+    group.barrier()
+    assert b.read("predictions") == a.read("predictions")
+    assert group.bytes_sent() < 3.1 * MAX_REREAD_BYTES
 
 
 def test_a_file_that_a_worker_still_holds_travels(start):
@@ -265,7 +284,7 @@ def test_a_file_that_a_worker_still_holds_travels(start):
 
 def test_a_line_of_a_long_log_costs_only_its_own_bytes(start, tmp_path):
     a, b = group = start(set_up=READING)
-    with open(a / "log", "w", buffering=1) as log:
+    with open(a / "log", "a", buffering=1) as log:
         print("x" * MAX_REREAD_BYTES, file=log)
         group.barrier()
         group.sent.clear()
@@ -278,6 +297,57 @@ def test_a_line_of_a_long_log_costs_only_its_own_bytes(start, tmp_path):
         assert sum(map(int, (tmp_path / "bytes read").read_text().split())) == 20
     assert b.tree() == a.tree()
     assert group.bytes_sent() < 5000
+
+
+def test_hosts_may_take_turns_between_calls_of_only_some_ranks(start):
+    group = start("abc")
+    for turn in range(5):
+        writer = group.hosts[turn % 2]
+        writer.append("passed on", str(turn))
+        writer.pass_gate(PASS)
+        assert {host.read("passed on") for host in group} == {b"01234"[: turn + 1]}
+
+
+def test_a_conflict_outlasts_a_restart_but_not_a_rewriting_that_begins_alike(start):
+    a, b = group = start()
+    for host in group:
+        host.write("gathered", host.folder.name)
+    group.barrier()
+    a, b = group = start()
+    assert all(host.must_ask_for("gathered") for host in group)
+    a.gate.before_opening(a / "gathered", "w", os.O_WRONLY | os.O_TRUNC)
+    a.write("gathered", "ab")
+    group.barrier()
+    assert a.read("gathered") == b.read("gathered") == b"ab"
+
+
+def test_a_common_log_soon_costs_no_message(start):
+    group = start()
+    for step in range(5):
+        group.sent.clear()
+        for host in group:
+            host.append("log", f"{host.folder.name}{step}")
+        group.barrier()
+    assert not any(isinstance(message, Changes) for _, message in group.sent)
+
+
+def test_a_log_travels_while_a_thread_adds_to_it(start):
+    a, b = group = start()
+    has_enough = threading.Event()
+    with open(a / "log", "ab", buffering=0) as log:
+        log.write(LARGE)
+
+        def add():
+            while not has_enough.wait(0.001):
+                log.write(b"line")
+
+        (thread := threading.Thread(target=add)).start()
+        try:
+            group.barrier()
+            assert b.read("log").startswith(LARGE)
+        finally:
+            has_enough.set()
+            thread.join()
 
 
 def test_permissions_and_other_hard_links_follow_a_file(start):

@@ -32,20 +32,25 @@ _WELL_KNOWN = _names(
 )
 _BEHIND_LINKS = _WELL_KNOWN + _names(NAMES_OF_SECRETS)
 _LIKELY = _names(
-    "*.env *.key auth.json secrets.json secrets.toml secrets.y*ml hf_token hf_token.txt *_API_KEY *api_key.txt "
-    "password.txt *accessKeys.csv *credentials.csv rootkey.csv nohup.out screenlog.* .*history"
+    "*.env auth.json secrets.json secrets.toml secrets.y*ml hf_token hf_token.txt *_API_KEY *api_key.txt "
+    "password.txt *accessKeys.csv *credentials.csv rootkey.csv nohup.out screenlog.* .*history *sh_history "
+    "ConsoleHost_history.txt"
 )
 _CODE = _names("*.py *.ipynb")
 _SETTINGS = _names(
-    "*.sh *.bash *.zsh *.sbatch *.slurm *.ps1 Makefile Dockerfile *.y*ml *.toml *.ini *.cfg *.conf"
+    "*.sh *.bash *.zsh *.sbatch *.slurm *.pbs *.ps1 *.bat *.cmd Makefile Dockerfile *.y*ml *.toml *.ini *.cfg *.conf "
+    "*config*.json *settings*.json"
 )
-_OF_ANY_SIZE = _CODE + _SETTINGS + _names("*.log *.log.[0-9] *.out *.err log.txt *[_-]log.txt")
+_OF_ANY_SIZE = (
+    _CODE + _SETTINGS + _names("*.log *.log.* *.out *.err *.[oe][0-9]* *log*.txt out*.txt **/*logs/**/*.txt")
+)
 _MAX_BYTES = 1 << 14
 """The size above which any other file is taken for data."""
 _CHARACTERS_AT_ONCE = 1 << 24
 _LONG_WORD = re.compile(r"[\w/+-]{16,}", re.ASCII)
 _RANDOM = re.compile(r"(?<![a-z\d])(?=[a-z]*+\d)(?=\d*+[a-z])[a-z\d]{12}", re.IGNORECASE)
 _CHARACTERS_OF_CONTEXT = 80
+_PASSWORD = re.compile(r"(?<!use_)passw(or)?d\W*[:=]", re.IGNORECASE)
 _SHORTEST_PASSWORD = 6
 
 
@@ -76,9 +81,12 @@ def holds_private_key(name: str) -> bool:
 
 def _texts_of(name: str) -> Iterator[str]:
     """Yields the content of a regular file in pieces of whole lines, unless it is data."""
-    if not os.path.isfile(name) or (os.path.getsize(name) > _MAX_BYTES and not _OF_ANY_SIZE.match_file(name)):
+    if not os.path.isfile(name):
         return
     with open(name, encoding="latin-1") as file:
+        is_script = file.buffer.peek(2).startswith(b"#!")  # type: ignore[attr-defined]
+        if os.path.getsize(name) > _MAX_BYTES and not (is_script or _OF_ANY_SIZE.match_file(name)):
+            return
         while lines := file.readlines(_CHARACTERS_AT_ONCE):
             # A secret is in ASCII, so without NULs it looks the same in the UTF-16 that PowerShell writes.
             yield "".join(lines).replace("\0", "")
@@ -93,10 +101,14 @@ def _has_key(name: str, text: str) -> bool:
     lines = set(_LONG_WORD.findall(text))  # Some rules allow no punctuation after a token.
     for word in filter(lambda word: _RANDOM.search(word[0]), _LONG_WORD.finditer(text)):
         before = text[max(word.start() - _CHARACTERS_OF_CONTEXT, 0) : word.start()] or Path(name).stem
-        names = [each for each in re.findall(r"\w+", before.rpartition("\n")[2]) if each != "str"][-3:]
+        statement = re.split(r"(?<![\\(])\n", before)[-1]
+        names = [each for each in re.findall(r"\w+", statement) if each != "str"][-3:]
+        is_path = "/" in word[0] and text.startswith(".", word.end())
         # A class's name may have a digit or two, as in `Wav2Vec2PreTrainedModel`.
-        is_value = "/" not in word[0] and (before[-1:] in "'\"" or len(re.findall(r"\d+", word[0])) > 2)
-        if names and is_value and _is_name_of_secret(names[-1]):
+        is_identifier = (
+            word[0].isidentifier() and len(re.findall(r"\d+", word[0])) <= 2 and _CODE.match_file(name)
+        )
+        if names and not (is_path or is_identifier) and _is_name_of_secret(names[-1]):
             return True
         lines.add(f"{' '.join(names)}={word[0]}")
     return bool(_matching_rules("\n".join([text, *lines])))
@@ -106,21 +118,23 @@ def _has_key(name: str, text: str) -> bool:
 def _is_name_of_secret(name: str) -> bool:
     from detect_secrets.plugins.keyword import KeywordDetector  # The import is slow.
 
+    if name == "login" or name.endswith("KEY"):
+        return True
     name = name.lower().replace("tokeniz", "").replace("tokens", "")  # Those belong to language models.
-    return name == "login" or any(KeywordDetector().analyze_string(f'{name} = "value"'))
+    return any(KeywordDetector().analyze_string(f'{name} = "value"'))
 
 
 def _has_password(name: str, text: str) -> bool:
     """Returns whether code or settings assign a password. People choose those, so they need not look random."""
     is_code = _CODE.match_file(name)
-    if not (is_code or _SETTINGS.match_file(name) or name.endswith(".json")) or "passw" not in text.lower():
+    if not (is_code or _SETTINGS.match_file(name)) or "passw" not in text.lower():
         return False
     from detect_secrets.filters import heuristic
     from detect_secrets.plugins import keyword
 
     # In code, a value without quotes is a variable. A notebook escapes the quotes of its code.
     forms = None if is_code else keyword.CONFIG_DENYLIST_REGEX_TO_GROUP
-    parts = (part for part in re.split(r"[\n,#]", text.replace('\\"', '"')) if "passw" in part.lower())
+    parts = (part for part in re.split(r"[\n,#]", text.replace('\\"', '"')) if _PASSWORD.search(part))
     values = (
         each.strip() for part in parts for each in keyword.KeywordDetector().analyze_string(part, forms)
     )

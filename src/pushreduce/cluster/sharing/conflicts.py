@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
 from pushreduce.cluster.directory.ignore_file import IGNORE_FILE
@@ -33,31 +35,50 @@ class Conflicts:
         self._outdated = outdated
         self._versions: dict[str, dict[int, Change]] = {}
         """The latest version of each name by each author."""
+        self.known_as_partial: set[str] = set()
+        """The names of which all hosts know that this one's version is partial, so that its growth is no news."""
 
     def followed_epoch(self, name: str, epoch: int) -> int:
         """Returns `Change.follows` for a version that this host writes in an epoch."""
+        if any(each.is_partial for each in self._versions.get(name, {}).values()):
+            return epoch - 1  # Their growth is not announced.
         others = (each.epoch for author, each in self._versions.get(name, {}).items() if author != HERE)
         return min(epoch - 1, max(others, default=EARLIER))
 
-    def note(self, change: Change, author: int) -> None:
-        """Takes a version of any host, once that is in place or has been left out."""
+    def note(self, change: Change, author: int, *, is_after_call: bool = False) -> None:
+        """Takes a version of any host, once that is in place or has been left out.
+
+        Args:
+            is_after_call: Whether it has come with a call of only some ranks, which begins no epoch.
+        """
         name = change.name
         self._outdated.release(name)
         if change.epoch == EARLIER or change.kind == "cleared":
             return
         versions = self._versions.setdefault(name, {})
         versions[author] = change = replace(change, tail=b"")
-        followed = max(each.follows for each in versions.values())
-        files = [each for each in versions.values() if each.epoch > followed and _has_content(each)]
+        self.known_as_partial -= set() if change.is_partial else {name}
+        files = [
+            each
+            for each in versions.values()
+            if _has_content(each) and not _is_replaced(each, versions.values())
+        ]
         is_left_out = author != HERE and change in files and self._is_being_written(name)
         is_divided = is_left_out or len({each.digest for each in files}) > 1
         if is_partial := any(each.is_partial for each in files):
             self._forbid(name, _OF_SEVERAL, EARLIER)
         elif is_divided or any(each.kind == "open" for each in files):
-            self._forbid(name, _OF_SEVERAL if is_divided else _OF_OPEN, min(each.epoch for each in files))
+            epoch = EARLIER if is_after_call else min(each.epoch for each in files)
+            self._forbid(name, _OF_SEVERAL if is_divided else _OF_OPEN, epoch)
         entry = self._record.get(name)
         if entry and entry.author == HERE and entry.is_kept != (is_divided or is_partial):
             self._record.put(replace(entry, is_kept=not entry.is_kept))
+
+    def recall(self) -> None:
+        """Forbids the reading of the files that several hosts have written in an earlier start."""
+        for entry in self._record:
+            if entry.is_kept and entry.is_on_disk() and self._watcher.scope.includes(entry.name):
+                self._forbid(entry.name, f"{_OF_SEVERAL}. Delete it to start it afresh", EARLIER)
 
     def _forbid(self, name: str, cause: str, epoch: int) -> None:
         self._outdated.add(name, Mark(f"{self._label} has read {name}, {cause}", epoch, is_for_all=False))
@@ -83,7 +104,7 @@ class Conflicts:
             return False
         if entry.epoch > change.follows and entry.kind == change.kind == "link":
             return change.digest > entry.digest  # One disk could have either, and all hosts must agree.
-        return entry.epoch <= change.follows or not entry.size
+        return entry.epoch <= change.follows or not entry.size or entry.digest == change.replaces != b""
 
     def _is_newer(self, change: Change) -> bool:
         """Returns whether a change from an earlier start is one that this host has missed."""
@@ -100,6 +121,15 @@ def is_concurrent(entry: Entry, change: Change, peer: Peer) -> bool:
     """Returns whether a peer may have deleted a name without having seen the version that this host has."""
     is_unseen = entry.epoch >= change.epoch or (entry.author == HERE and entry.name in peer.undelivered)
     return entry.author != peer.disk and is_unseen
+
+
+def _is_replaced(version: Change, versions: Iterable[Change]) -> bool:
+    """Returns whether another version follows this one, or has been written where this one's content was."""
+    return any(
+        version.epoch <= other.follows
+        or (version.epoch <= other.epoch and other.digest != other.replaces == version.digest != b"")
+        for other in versions
+    )
 
 
 def _has_content(change: Change) -> bool:

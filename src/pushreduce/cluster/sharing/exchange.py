@@ -24,7 +24,7 @@ from pushreduce.cluster.sharing.progress import Progress
 from pushreduce.cluster.sharing.record import Entry, Record, facts_of
 from pushreduce.cluster.sharing.scope import Scope
 from pushreduce.cluster.sharing.watcher import Watcher
-from pushreduce.communication.runtime.file_gate import OPEN, PASS_AND_COUNT, Board
+from pushreduce.communication.runtime.file_gate import OPEN, PASS_AND_COUNT, REWRITE, Board
 from pushreduce.settings.error_text import listed_up_to
 
 TICK_SECONDS = 0.1
@@ -71,7 +71,7 @@ class Exchange:
         self._outdated = outdated
         self._say = say
         self._record = record
-        conflicts = Conflicts(label, record, watcher, outdated)
+        self._conflicts = conflicts = Conflicts(label, record, watcher, outdated)
         self._outbox = Outbox(peers, watcher, record, scope, board, conflicts, outdated)
         placing = Placing(disk, record, scope, watcher)
         self._index = index
@@ -96,8 +96,8 @@ class Exchange:
         self._progress = {
             peer: Progress(downloads[peer.index], f"from {peer.label} to {label}") for peer in peers
         }
-        self._waiting: list[tuple[WaitingRank, dict[Peer, int]]] = []
-        """The ranks before the gate, each with the commits that it waits for."""
+        self._waiting: list[tuple[WaitingRank, dict[Peer, int], float]] = []
+        """The ranks before the gate, each with the commits that it waits for, and the time of its arrival."""
         self._saving: set[bytes] = set()
         """The folders of the checkpoints that they wait for."""
         self.has_running_script = False
@@ -138,20 +138,22 @@ class Exchange:
 
     def admit(self, rank: WaitingRank) -> None:
         """Commits the changes so far for a rank that waits before a call, or lets it open a file."""
+        arrived_at = time.monotonic()
         mapped = list(self._watcher.writers.mapped)
         self._watcher.settle_for(rank.process_id)
         self._outbox.note_changes()
         self._outbox.announce_all()  # That also decides whether an outdated file has been written afresh.
         for name in mapped:  # Nothing shows whether the script has read through a map.
             self._outdated.check(name)
-        if rank.request == OPEN:
-            self._outdated.check_opening(rank.identity)
+        if rank.request in (OPEN, REWRITE):
+            name = self._outdated.name_with(rank.identity)
+            (self._outdated.check if rank.request == OPEN else self._outdated.release)(name)
             rank.release()
             return
         # The changes belong to the epoch before the call, and other hosts may be waiting for this count.
         call = self._board.count_call(rank.local_rank) if rank.request == PASS_AND_COUNT else 0
         self._note_saving(self._saving | self._outbox.checkpoints_on_their_way())
-        self._waiting.append((rank, self._outbox.commit(call)))
+        self._waiting.append((rank, self._outbox.commit(call), arrived_at))
 
     def _note_saving(self, checkpoints: set[bytes]) -> None:
         for folder in self._saving ^ checkpoints:
@@ -165,7 +167,8 @@ class Exchange:
         return self._outbox.commit(call=0)
 
     def _note_changes(self) -> None:
-        self._watcher.update()
+        # The new name of an outdated file must be known before its former one counts as deleted.
+        (self._watcher.settle if self._outdated.marks else self._watcher.update)()
         self._outbox.note_changes()
 
     def _note_all_changes(self) -> None:
@@ -187,11 +190,12 @@ class Exchange:
             self._ticked_at = time.monotonic()
         self._watcher.set_flag(has_other_changes=not self._outbox.is_empty)
         for entry in list(self._waiting):
-            rank, commits = entry
+            rank, commits, arrived_at = entry
             if are_applied(commits):
                 self._waiting.remove(entry)
                 if not self._waiting:
                     self._note_saving(set())
+                    self._watcher.writers.note_wait(time.monotonic() - arrived_at)
                 rank.release()
 
     def _apply(self, inbox: Inbox) -> None:
@@ -238,6 +242,7 @@ class Exchange:
                 )
         for line in unfinished.close_gaps(self._label, self._record, self._disk, self._watcher):
             self._tell(line, self._peers)
+        self._conflicts.recall()
 
     # -- lines -----------------------------------------------------------------------------------------------------
 

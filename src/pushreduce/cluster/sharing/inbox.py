@@ -128,15 +128,16 @@ class Inbox:
         obstacles = {change: self._placing.obstacle_to(change) for change in changes if self._counts(change)}
         self._apply_all_but_content([change for change, obstacle in obstacles.items() if not obstacle])
         self._put_files(files)
+        assert self.commit is not None
+        author = HERE if self.peer.shares_disk else self.peer.disk
         for change in filter(self._placing.includes, changes):
-            self._conflicts.note(change, HERE if self.peer.shares_disk else self.peer.disk)
+            self._conflicts.note(change, author, is_after_call=self.commit.call == 0)
             if (obstacle := obstacles.get(change)) and self._is_missed(change):
                 self._on_obstacle(change.name, obstacle)
         self._drop_all(lambda change: change.key in self._committed)
         self._committed.clear()
         self.drop_needless_content()
         self._record.save()
-        assert self.commit is not None
         self.peer.send(Applied(self.commit.number))
         self.commit = None
 

@@ -30,6 +30,8 @@ class Change(Struct, frozen=True, omit_defaults=True):
     """The number of calls over all ranks that came before the change."""
     follows: Annotated[int, Meta(ge=EARLIER)] = EARLIER
     """The last epoch whose versions by other hosts this one replaces."""
+    replaces: bytes = b""
+    """The digest that the name had before its writer's changes in this epoch, or when another host's last arrived."""
     modified_ns: Annotated[int, Meta(ge=-(1 << 62), le=1 << 62)] = 0
     """The time of the change, by the clock of the host that has made it."""
     size: Count = 0

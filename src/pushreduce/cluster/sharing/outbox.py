@@ -71,6 +71,7 @@ class Outbox:
         self.last_change_at = 0.0
         """The last time at which a further name has joined those changes."""
         self._uncommitted: set[str] = set()
+        self._uncommitted_partial: dict[str, bool] = {}
 
     @property
     def is_empty(self) -> bool:
@@ -157,7 +158,11 @@ class Outbox:
     ) -> None:
         epoch = self._board.num_calls
         follows = self._conflicts.followed_epoch(entry.name, epoch)
-        self._record.put(entry := replace(entry, author=HERE, epoch=epoch, follows=follows))
+        old = self._record.get(entry.name) or entry
+        replaces = old.replaces if (old.author, old.epoch) == (HERE, epoch) else old.digest
+        self._record.put(
+            entry := replace(entry, author=HERE, epoch=epoch, follows=follows, replaces=replaces)
+        )
         change = replace(_change_of(entry), former_path=former_path, is_partial=is_partial)
         self._conflicts.note(change, HERE)
         if self._queue(change, base) and change.key not in self._uncommitted:
@@ -202,6 +207,10 @@ class Outbox:
             The number of the commit that each host has to apply.
         """
         self.announce_all()
+        self._conflicts.known_as_partial.update(
+            filter(self._uncommitted_partial.get, self._uncommitted_partial)
+        )
+        self._uncommitted_partial.clear()
         self._uncommitted.clear()
         self.first_change_at = None
         behind = [peer for peer in self._peers if peer.undelivered]
@@ -219,11 +228,19 @@ class Outbox:
     def _changes_of(self, keys: Iterable[str]) -> Iterator[Change]:
         for key in keys:
             change, base = self._unannounced.pop(key)
-            yield self._with_content(change, base) if change.kind == "file" else change
+            change = self._with_content(change, base) if change.kind == "file" else change
+            if change.is_partial and key in self._conflicts.known_as_partial:
+                for peer in self._peers:
+                    peer.undelivered.pop(key, None)
+            else:
+                self._uncommitted_partial[key] = change.is_partial
+                yield change
 
     def _with_content(self, change: Change, base: Entry | None) -> Change:
         """Completes the change of a file by its digest. If that is being written again, the change says so."""
         name = change.name
+        if self._watcher.writers.is_postponed(name):
+            return replace(change, kind="open")
         self._outdated.release(name)
         with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
             facts = os.lstat(name)
@@ -232,7 +249,7 @@ class Outbox:
             change = replace(change, digest=digest) if digest else self._after_reading(change, base)
             entry = self._record.get(name)
             is_unchanged = entry is not None and entry.is_on_disk() and name not in self._watcher.open
-            if entry and (is_unchanged or (change.base and change.tail)):
+            if entry and (is_unchanged or (change.base and change.tail) or self._is_log(name)):
                 if is_unchanged:
                     self._record.remember_digest(facts, change.digest)
                 self._record.put(replace(entry, digest=change.digest))
@@ -262,12 +279,19 @@ class Outbox:
                 change = replace(change, tail=os.pread(file.fileno(), length, change.size - length))
             change = replace(change, digest=self._hash(hasher, file, start, change.size).digest())
             hashers.clear()
-            end = _end_of(file, change.size)
-            # A binary format may go back to fill in a header, unless its file is only open for appending.
-            modes_of_log = {"a", "a+"} if b"\0" in end else {"a", "a+", "w"}
-            if held and held.modes <= modes_of_log and change.size > MAX_REREAD_BYTES:
-                hashers[change.digest, end] = hasher
+            if held:
+                end = _end_of(file, change.size)
+                is_appended = held.modes <= {"a", "a+"}
+                held.is_log = is_appended or (held.modes <= {"a", "w"} and b"\0" not in end)
+                if (
+                    is_appended and change.size > MAX_REREAD_BYTES
+                ):  # In any other mode, the script may go back.
+                    hashers[change.digest, end] = hasher
         return change
+
+    def _is_log(self, name: str) -> bool:
+        """Returns whether the start of a file can travel while the script adds to it."""
+        return name in self._watcher.writers.files and self._watcher.writers.files[name].is_log
 
     def _hash(self, hasher: Any, file: BinaryIO, start: int, stop: int) -> Any:
         self._board.is_copying |= stop - start > CHUNK_BYTES
@@ -296,6 +320,9 @@ class Outbox:
         peer.send(Chunk(pull.writer, pull.number, data))
 
     def _read(self, pull: Pull) -> bytes:
+        for log in filter(self._is_log, self._record.names_with(pull.digest)):
+            self._record.lent.add(log)
+            return chunk_at(log, pull.offset)[: cast(Entry, self._record.get(log)).size - pull.offset]
         name = self._record.file_with(pull.digest)
         return b"" if name is None or name in self._watcher.open else chunk_at(name, pull.offset)
 
@@ -311,6 +338,7 @@ def _change_of(entry: Entry) -> Change:
         cast(Kind, entry.kind),
         entry.epoch,
         entry.follows,
+        entry.replaces,
         entry.modified_ns,
         entry.size,
         digest=entry.digest,

@@ -95,11 +95,12 @@ class OutdatedFiles:
         if self.is_outdated(name):
             raise OutdatedError(self.marks[name].line)
 
-    def check_opening(self, identity: tuple[int, int]) -> None:
-        """Handles a rank's wish to open a file, under whichever name."""
+    def name_with(self, identity: tuple[int, int]) -> str:
+        """Returns the name of a marked file that a rank is about to open under whichever name, or ""."""
         with suppress(OSError):  # The marked file may have been deleted with its folder.
             if identity_of(name := self._names.get(identity, "")) == identity:
-                self.check(name)
+                return name
+        return ""
 
     def note(self, event: Event) -> None:
         """Takes any notification."""

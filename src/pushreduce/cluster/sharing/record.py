@@ -61,6 +61,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     epoch: int = EARLIER
     follows: int = EARLIER
     """As in `Change`. Like the remaining fields, it holds only for one start of the script."""
+    replaces: bytes = b""
     inode: int = 0
     mode: int = 0
     is_open: bool = False

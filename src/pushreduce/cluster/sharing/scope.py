@@ -11,6 +11,8 @@ from pushreduce.cluster.directory.ignore_file import IgnoreFile
 from pushreduce.cluster.directory.likely_credentials import is_well_known
 
 _NUM_REMEMBERED_FOLDERS = 1024
+_OF_LOCKS = ("lock.mdb", "mdb-lock", "-shm")
+"""The endings of the tables in which LMDB and SQLite list one host's readers."""
 
 
 class Scope:
@@ -40,7 +42,7 @@ class Scope:
             if folder
             else places.may_be_result(name)
         )
-        return is_result and not self._ignore_file.leaves_out(name)
+        return is_result and not name.endswith(_OF_LOCKS) and not self._ignore_file.leaves_out(name)
 
     def withholds(self, name: str) -> bool:
         """Returns whether a file is in a known place of credentials. The hosts run the job, so nothing is guessed."""

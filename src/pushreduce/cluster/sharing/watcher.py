@@ -52,12 +52,12 @@ class Watcher:
         outdated: OutdatedFiles,
         rank_ids: Sequence[int],
     ) -> None:
-        self._scope = scope
+        self.scope = scope
         self._record = record
         self._board = board
         self._notifications = notifications
         self._outdated = outdated
-        self.writers = Writers(record, board, rank_ids)
+        self.writers = Writers(scope, record, board, rank_ids)
         self._listings: dict[str, dict[str, int]] = {}
         """The inode of each entry of each shared folder, with which a scan compares."""
         self._folders: dict[int, str] = {}
@@ -195,7 +195,7 @@ class Watcher:
 
     def _enter(self, folder: str) -> None:
         """Watches and lists a folder, and all below it."""
-        if not self._scope.includes_folder(folder):
+        if not self.scope.includes_folder(folder):
             return
         entries = self._watch(folder)
         self._listings[folder] = {entry.name: entry.inode() for entry in entries}
@@ -230,7 +230,7 @@ class Watcher:
                 if (facts := facts_of(name)) and inode and facts.st_ctime_ns < self._record.began_ns:
                     continue
                 is_folder = bool(facts and stat.S_ISDIR(facts.st_mode))
-                if not (self._scope.includes_folder if is_folder else self._scope.includes)(name):
+                if not (self.scope.includes_folder if is_folder else self.scope.includes)(name):
                     continue
                 if not facts or (facts.st_ino, is_folder) != (inode, name in self._listings):
                     gone |= {name: inode} if inode else {}
@@ -282,7 +282,11 @@ class Watcher:
     def settle_for(self, rank_id: int) -> None:
         """Also lets those open files travel that a waiting rank has written. Another one may be in mid-save."""
         self.settle()
-        for name in [name for name in self.open if self.writers.is_held_by(rank_id, name)]:
+        held = self.open.keys() & self.writers.files.keys()
+        own = {name for name in held if self.writers.is_held_by(rank_id, name)}
+        if held - own:  # It may have opened one of them since the last look.
+            own |= held & openings.of_processes([rank_id], openings.WRITING)
+        for name in own:
             self._close(name)
         for name in self.writers.changed_through_maps(rank_id):
             self.changed.setdefault(name, name)

@@ -19,8 +19,8 @@ from contextlib import suppress
 from importlib.util import source_from_cache
 
 REQUEST = struct.Struct("<BHQQ")
-"""What a rank wants from its agent, the rank's index on its host, and for `OPEN` the file's device and inode."""
-ATTACH, PASS, PASS_AND_COUNT, OPEN = range(4)
+"""What a rank wants from its agent, the rank's index on its host, and the device and inode of any file."""
+ATTACH, PASS, PASS_AND_COUNT, OPEN, REWRITE = range(5)
 _POLL_SECONDS = 0.1
 _SECONDS_TO_MAP = 1.0
 """The time within which a memory map exists after a rank has noted that it will make one."""
@@ -159,7 +159,7 @@ class FileGate:
         self.board.count_call(self._local_rank)
 
     def wait(self, request: int, identity: tuple[int, int] = (0, 0)) -> None:
-        """Waits until all hosts have what this one has written, or for `OPEN` until the agent allows a file."""
+        """Waits until all hosts have what this one has written, or until the agent allows the opening of a file."""
         with self._ask(request, identity) as connection:
             connection.settimeout(_POLL_SECONDS)
             while True:
@@ -171,7 +171,7 @@ class FileGate:
 
     def before_opening(self, opened: object, _mode: object, flags: int) -> None:
         """Handles the audit event "open". If that would use an outdated file's content, the agent ends the job."""
-        if not self.board.has_outdated_files or flags & (os.O_TRUNC | os.O_APPEND | os.O_EXCL):
+        if not self.board.has_outdated_files or flags & (os.O_APPEND | os.O_EXCL):
             return
         if not isinstance(opened, (str, bytes, os.PathLike)):
             return
@@ -184,7 +184,7 @@ class FileGate:
         is_marked = os.path.exists(stand_in_for(identity, self._socket_path))
         # Tracebacks and compilers read the source of a running module, for which the earlier version is right.
         if is_marked and (is_import or not _is_of_module(path)):
-            self.wait(OPEN, identity)
+            self.wait(REWRITE if flags & os.O_TRUNC else OPEN, identity)
 
     def before_mapping(self, descriptor: int, _length: int, access: int, _offset: int) -> None:
         """Handles the audit event "mmap.__new__"."""

@@ -254,7 +254,8 @@ class ScriptBatches:
             self.schedule_check.before_step()
         if not self._clock.num_steps:
             self._clock.num_earlier_steps = self._clock.num_earlier_steps or steps_in_state(self._optimizer)
-            self._is_resumed = bool(self._clock.num_earlier_steps) or self._worker.loaded is not None
+            loaded = self._worker.loaded
+            self._is_resumed = bool(self._clock.num_earlier_steps or (loaded and loaded.samples))
             if self._automatic is not None:
                 self._automatic.is_resumed = self._is_resumed
         with self._worker.keeping_books():

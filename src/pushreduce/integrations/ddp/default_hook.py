@@ -70,16 +70,18 @@ class DefaultHooks:
             return
         model = same_as(REFERENCE)
         if not self._can_gain(wrapper):
-            promises.say_once(f"you get {model}, because DDP itself averages the gradients")
+            promises.say_in_next_pass(f"you get {model}, because DDP itself averages the gradients")
             return
         _divide_small_model(wrapper, trained)
         hook = self._hooks[wrapper] = _DefaultHook(wrapper, self._settings)
         torch_private.add_communication_hook(wrapper, hook, _DefaultHook.average)
         compression = self._settings.chosen_compression
         if compression.is_none:
-            promises.say_once(f"the gradients are not rounded, so you get {model}")
+            promises.say_in_next_pass(f"the gradients are not rounded, so you get {model}")
         elif not compression.is_auto:  # The chooser speaks for itself.
-            promises.say_once(f"the gradients travel as {compression.name}, so you get nearly {model}")
+            promises.say_in_next_pass(
+                f"the gradients travel as {compression.name}, so you get nearly {model}"
+            )
 
     def give_way(self, reducer: Any, state: Any, scripts_hook: Hook) -> bool:
         """Lets a hook that the script registers late run instead of ours. Returns False if the reducer has none."""

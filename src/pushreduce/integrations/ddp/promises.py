@@ -10,7 +10,8 @@ from pushreduce.engine import process
 from pushreduce.engine.notices import say_above_bars
 
 is_resumed = False
-"""Whether the script has loaded an optimizer's state before its first step."""
+"""Whether the script has loaded an optimizer's state."""
+_held_back: list[str] = []
 
 
 def say_ddp_averages(cause: str) -> None:
@@ -19,6 +20,16 @@ def say_ddp_averages(cause: str) -> None:
         same_as("torchrun's") if job_facts.are_differences_allowed() else "the same model as under torchrun"
     )
     say_once(f"you get {model}, but no further communication is overlapped, because {cause}")
+
+
+def say_in_next_pass(line: str) -> None:
+    """Holds a promise back, because the script may yet load a checkpoint."""
+    _held_back.append(line)
+
+
+def say_held_back() -> None:
+    while _held_back:
+        say_once(_held_back.pop(0))
 
 
 def say(line: str) -> None:

@@ -267,6 +267,7 @@ class Training:
         """Counts a backward pass, and checks a script that has made many of them without an optimizer step."""
         self._num_passes += 1
         shared_files.count_pass()
+        promises.say_held_back()
         if self._num_steps or self._request.size == 1 or self.default_hooks.have_seen_wrapper:
             return
         if not self.wrappers:
@@ -285,6 +286,7 @@ class Training:
         An attached optimizer restarts its algorithm at the next step, so all ranks must load a state. For a plain one,
         this only records the `ResumePoint`, which the ranks compare at their first step.
         """
+        promises.is_resumed |= bool(optimizer.state)  # Accelerate loads an empty state into a new optimizer.
         if optimizer in self._attached:
             self._attached[optimizer].reset()
         else:
@@ -348,7 +350,6 @@ class Training:
         if not self._have_compared_resume_points:
             self._have_compared_resume_points = True
             resume_point = self._resume_points.get(optimizer, ResumePoint())
-            promises.is_resumed = resume_point.num_loads > 0
             resumption.compare(
                 coordinator_of(process.own_communicator()),
                 resume_point,

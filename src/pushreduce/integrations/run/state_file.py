@@ -8,7 +8,6 @@ one tensor at a time is copied.
 from __future__ import annotations
 
 import struct
-import tempfile
 import zlib
 from contextlib import closing
 from pathlib import Path
@@ -19,7 +18,7 @@ from pushreduce.communication.interface.agreement import agree
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import client
-from pushreduce.communication.runtime.file_exchange import FileExchange
+from pushreduce.communication.runtime.file_exchange import FileExchange, inside
 from pushreduce.communication.runtime.health.shutdown import say
 from pushreduce.communication.torch_distributed import codec
 from pushreduce.settings.atomic_file import atomic_file
@@ -152,25 +151,25 @@ def fetch_model(folder: Path, ranks: Communicator) -> bool:
 
     It is collective. Pickled files do not travel.
     """
-    have_it = ranks.allgather(folder.is_dir())
-    if all(have_it) or not any(have_it):
-        return all(have_it)
-    source_rank = have_it.index(True)
-    with closing(FileExchange(ranks.open_byte_channel(), folder.parent)) as exchange:
+    own = {
+        str(path.relative_to(folder))
+        for path in folder.rglob("*")
+        if path.suffix in (".safetensors", ".json")
+    }
+    by_rank = [set(names) for names in ranks.allgather(sorted(own))]
+    source_rank = by_rank.index(wanted := max(by_rank, key=len))
+    if all(names == wanted for names in by_rank):
+        return bool(wanted)
+    if not any(name.endswith(".safetensors") for name in wanted):
+        return False
+    with closing(FileExchange(ranks.open_byte_channel(), folder)) as exchange:
         exchange.while_waiting = client().stop_if_interrupted
 
         def fetch() -> None:
-            if ranks.local_rank > 0 or have_it[ranks.rank]:
-                return
-            folder.parent.mkdir(parents=True, exist_ok=True)
-            with tempfile.TemporaryDirectory(prefix=".", dir=folder.parent) as temporary:
-                (copy := Path(temporary, folder.name)).mkdir()
-                for name in exchange.listing(source_rank, [folder.name]):
-                    if name.endswith((".safetensors", ".json")):
-                        with (copy / Path(name).name).open("wb") as file:
-                            file.writelines(exchange.read(source_rank, [name]))
-                if not folder.is_dir():  # Two hosts may share a disk.
-                    copy.rename(folder)
+            for name in sorted(wanted - own) if ranks.local_rank == 0 else ():
+                (path := inside(folder, name)).parent.mkdir(parents=True, exist_ok=True)
+                with atomic_file(path) as file:
+                    file.writelines(exchange.read(source_rank, [name]))
 
         agree(ranks, fetch)
     return True

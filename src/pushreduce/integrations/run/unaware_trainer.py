@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from copy import deepcopy
 from functools import partial
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
@@ -35,8 +36,8 @@ if TYPE_CHECKING:
 
 _SHARE_OF_SLOW_RANK = 0.8
 """The part of the fastest rank's share below which a rank would hold up an evaluation."""
-_MAX_PREDICTION_BYTES = 1 << 22
-"""The size up to which a slow rank 0 gets the predictions, so that the effects of `compute_metrics` are on its host."""
+_MAX_PREDICTION_BYTES = 1 << 24
+"""The size above which predictions may take longer to send than to compute."""
 
 
 def check(trainer: Trainer) -> None:
@@ -95,6 +96,7 @@ class UnawareTrainer(DividedTrainer):
         self._num_ranks = ranks.size
         # The base class guesses this from replaced methods. `check` has refused TRL's generating trainers.
         self._generates_batches = False
+        self._has_large_predictions = False
         self._is_listed = False
         """Whether the loss is listed in `library_losses`, and so needs no check."""
 
@@ -206,7 +208,9 @@ class UnawareTrainer(DividedTrainer):
                 return self._divide_loss(evaluate, f"{keywords['metric_key_prefix']}_loss")
         # `predict` and a trainer's own `evaluate` go on to use the predictions.
         uses_predictions = keywords.get("description") != "Evaluation" or not _has_plain_evaluate(trainer)
-        if is_plain and not uses_predictions:
+        if is_plain and not (
+            uses_predictions or trainer.args.batch_eval_metrics or self._has_large_predictions
+        ):
             return self._leave_to_fast_ranks(evaluate)
         output = evaluate()
         output.metrics.update(broadcast_from_rank_0(output.metrics))  # All must stop early or none.
@@ -235,24 +239,28 @@ class UnawareTrainer(DividedTrainer):
         return output
 
     def _leave_to_fast_ranks(self, evaluate: Callable[[], Any]) -> Any:
-        """Lets the fast ranks evaluate all batches, because predictions may take longer to send than to compute."""
+        """Lets the fast ranks predict all batches. The others call `compute_metrics` too, which may have effects."""
         trainer = self._trainer
         shares = self._divider.shares.recent_shares
         fast = [rank for rank, share in enumerate(shares) if share >= _SHARE_OF_SLOW_RANK * max(shares)]
         compute_metrics = trainer.compute_metrics
-        calls = []
+        calls: list[Any] = []
 
         def noting(predictions: Any, **keywords: Any) -> Any:
-            calls.append((dict(vars(predictions)), keywords))
+            call = vars(predictions), keywords
+            is_small = sum(getattr(leaf, "nbytes", 0) for leaf in tree_leaves(call)) <= _MAX_PREDICTION_BYTES
+            calls.append(deepcopy(call) if is_small else None)  # The function may change its arrays.
             return compute_metrics(predictions, **keywords)
 
-        is_sender = self._rank == fast[0] != 0 and compute_metrics and not trainer.args.batch_eval_metrics
+        is_sender = self._rank == fast[0] and compute_metrics and len(fast) < len(shares)
         with overriding(trainer, compute_metrics=noting if is_sender else compute_metrics):
             output = self._in_turns(evaluate, itertools.repeat(self._rank if self._rank in fast else fast[0]))
-        is_small = sum(getattr(leaf, "nbytes", 0) for leaf in tree_leaves(calls)) <= _MAX_PREDICTION_BYTES
         with self._divider.worker.coordinator.without_time_limit():
-            metrics, calls = self._gather_with_metrics([output.metrics, calls if is_small else []])[fast[0]]
-        for attributes, keywords in calls if self._rank == 0 else ():
+            metrics, calls = self._gather_with_metrics([output.metrics, calls])[fast[0]]
+        self._has_large_predictions = None in calls
+        if self._rank not in fast and self._has_large_predictions:
+            evaluate()
+        for attributes, keywords in filter(None, calls) if self._rank not in fast else ():
             predictions = EvalPrediction(None, None)
             vars(predictions).update(attributes)
             compute_metrics(predictions, **keywords)
