@@ -113,7 +113,8 @@ def same_as(reference: str) -> str:
 def since_resuming(line: str) -> str:
     """Limits a line's promise to the steps of this start. The earlier ones may have been rounded, or local steps."""
     line = line.replace("the same model as under torchrun", "the same model as torchrun's")
-    return re.sub(r"the same model as ([\w ]+?'s)", r"\1 steps from the point of resuming on", line)
+    start = "" if "from step " in line else " from the point of resuming on"
+    return re.sub(r"the same model as ([\w ]+?'s)", rf"\1 steps{start}", line)
 
 
 def unlike_ddp(*, has_equal_weights: bool) -> str:

@@ -222,7 +222,8 @@ def test_the_fastest_host_takes_over_if_parts_take_as_long_as_a_whole_batch(caps
     assert "only_worker=None" not in job.choices[-1][1]
     first_step = 1001 + job.settings.index(job.choices[-1]) + 1
     output = capsys.readouterr().err
-    assert f"from step {first_step} on, you get nearly the same model as one machine's" in output
+    assert f"from step {first_step} on, you get nearly one machine's steps" in output
+    assert output.count("the point of resuming") == 1
 
 
 @pytest.mark.parametrize(
