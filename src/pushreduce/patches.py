@@ -61,6 +61,13 @@ TARGETS = (
     "torch.nn.parallel:DistributedDataParallel.join_hook",
     "torch.nn.parallel:DistributedDataParallel.__getstate__",
     "torch.distributed:_register_comm_hook",
+    # Under `run --ddp`, and after `compress_gradients`: FSDP2's own hooks could not overlap an average with the pass.
+    "torch.distributed.fsdp._fully_shard._fsdp_param_group:foreach_reduce",
+    "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState._lazy_init",
+    "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState._root_post_backward_final_callback",
+    "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState.finalize_backward",
+    # Under `run --ddp`, beside pushreduce's process group: a group within one host is torch's own.
+    "torch.distributed.distributed_c10d:_new_group_with_tag",
     # Under `run --ddp`: the script's optimizer runs a named algorithm. Its `step` stays wrapped until the end.
     "torch.optim:Optimizer.__init__",
     # A plain optimizer and `torch.distributed.checkpoint` would drop the algorithm's state, or mix the ranks' tensors.

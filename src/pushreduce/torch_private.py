@@ -8,10 +8,11 @@ torch.distributed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
+from importlib import import_module
 from typing import Any
 
 import torch
@@ -343,6 +344,57 @@ def new_group_with_store(
     )
     c10d._world.pg_group_ranks[group] = {rank: index for index, rank in enumerate(ranks)}
     return group
+
+
+@contextmanager
+def making_own_groups(store: Any) -> Iterator[None]:
+    """Returns a context in which `new_group` makes torch's groups in a store, and does not ask the default group."""
+    default: Any = torch.distributed.group.WORLD
+    entries = torch.distributed.distributed_c10d._world.pg_map
+    entry = entries[default]
+    default.new_group, entries[default] = None, (entry[0], store)
+    try:
+        yield
+    finally:
+        del default.new_group
+        entries[default] = entry
+
+
+def fsdp_state_of(module: Any) -> Any:
+    return module._get_fsdp_state()
+
+
+def fsdp_root_of(state: Any) -> Any:
+    return next(iter(state._state_ctx.all_states), state)
+
+
+def fsdp_state_has(method: str) -> bool:
+    return hasattr(import_module("torch.distributed.fsdp._fully_shard._fsdp_state").FSDPState, method)
+
+
+def fsdp_parameters_of_root(state: Any) -> list[Any]:
+    """Returns FSDP2's objects for all parameters of a model, given the state of its root, and otherwise none."""
+    states = state._state_ctx.all_states if state._is_root else ()
+    groups = (group for each in states for group in each._fsdp_param_groups)
+    return [parameter for group in groups for parameter in group.fsdp_params]
+
+
+def fsdp_divisor_after_reduction(given: Mapping[str, Any]) -> float:
+    """Returns the number by which FSDP2's `foreach_reduce` with these arguments divides the result of its calls."""
+    collectives = import_module("torch.distributed.fsdp._fully_shard._fsdp_collectives")
+    _, divisor, _, _ = collectives._get_gradient_divide_factors(
+        given["reduce_scatter_group"],
+        given["all_reduce_group"],
+        given["reduce_dtype"] or given["orig_dtype"],
+        given["device"].type,
+        given["gradient_divide_factor"],
+        given["force_sum_reduction_for_comms"],
+    )
+    return float(divisor or 1)
+
+
+def has_hooks_after_accumulation(parameter: torch.Tensor) -> bool:
+    return bool(parameter._post_accumulate_grad_hooks)
 
 
 def completed_work(outputs: Sequence[torch.Tensor]) -> Any:

@@ -47,6 +47,15 @@ class GroupCalls(_Base):
     def _broadcast(self, name: str, tensor: torch.Tensor, root: int) -> Later[torch.Tensor]:
         raise NotImplementedError
 
+    def _gather_parts(self, name: str, tensor: torch.Tensor, num_bytes: int) -> Later[list[torch.Tensor]]:
+        """Works like `_gather`, for a call in which all ranks know the size of the whole result."""
+        return self._gather(name, tensor)
+
+    def _reduce_part(self, name: str, parts: Tensors, operation: str) -> Later[torch.Tensor]:
+        """Starts a reduction of which each rank gets the part with its number."""
+        whole = self._reduce(name, torch.cat([part.reshape(-1) for part in parts]), operation)
+        return lambda: whole().split([part.numel() for part in parts])[self._rank]
+
     def _work(self, outputs: Tensors, results: Later[Tensors]) -> Any:
         """Returns the handle of the call that has just been started, which writes its results to the outputs."""
         raise NotImplementedError
@@ -98,7 +107,8 @@ class GroupCalls(_Base):
 
     @uncompiled
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> Any:
-        return self._work(outputs[0], self._gather("dist.all_gather()", inputs[0]))
+        num_bytes = sum(output.nbytes for output in outputs[0] if not output.is_sparse)
+        return self._work(outputs[0], self._gather_parts("dist.all_gather()", inputs[0], num_bytes))
 
     @uncompiled
     def all_gather_single(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Any:
@@ -113,7 +123,9 @@ class GroupCalls(_Base):
 
     @uncompiled
     def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Any:
-        gathers = _all_of([self._gather("dist.all_gather()", tensor) for tensor in inputs])
+        gathers = _all_of(
+            [self._gather_parts("dist.all_gather()", each, self._size * each.nbytes) for each in inputs]
+        )
         return self._work(outputs, lambda: [torch.stack(parts) for parts in gathers()])
 
     allgather_into_tensor_coalesced = all_gather_single_coalesced  # its name before torch 2.14
@@ -134,8 +146,7 @@ class GroupCalls(_Base):
 
     @uncompiled
     def reduce_scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any = None) -> Any:
-        sums = [self._start_reduction("dist.reduce_scatter()", tensor, opts) for tensor in inputs[0]]
-        return self._work(outputs, _all_of([sums[self._rank]]))
+        return self._work(outputs, _all_of([self._start_scatter(inputs[0], opts)]))
 
     @uncompiled
     def reduce_scatter_single(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Any:
@@ -145,8 +156,8 @@ class GroupCalls(_Base):
 
     @uncompiled
     def reduce_scatter_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Any:
-        sums = _all_of([self._start_reduction("dist.reduce_scatter()", tensor, opts) for tensor in inputs])
-        return self._work(outputs, lambda: [whole.view(self._size, -1)[self._rank] for whole in sums()])
+        parts = (tensor.reshape(self._size, tensor.numel() // self._size).unbind() for tensor in inputs)
+        return self._work(outputs, _all_of([self._start_scatter(each, opts) for each in parts]))
 
     reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced  # its name before torch 2.14
 
@@ -168,15 +179,14 @@ class GroupCalls(_Base):
     def _start_reduction(
         self, name: str, tensor: torch.Tensor, opts: Any, *, is_in_place: bool = False
     ) -> Later[torch.Tensor]:
-        operation = "sum" if opts is None else opts.reduceOp.op.name.lower()
-        if operation == "premul_sum":
-            _, factor = opts.reduceOp.__getstate__()
-            tensor, operation, is_in_place = tensor.detach() * factor, "sum", False
+        operation, (scaled,) = _operation_on([tensor], opts)
         if tensor.is_sparse and operation == "sum":
-            return self._sum_sparse(name, tensor.detach().coalesce())
-        return self._reduce(
-            name, tensor, "mean" if operation == "avg" else operation, is_in_place=is_in_place
-        )
+            return self._sum_sparse(name, scaled.detach().coalesce())
+        return self._reduce(name, scaled, operation, is_in_place=is_in_place and scaled is tensor)
+
+    def _start_scatter(self, parts: Tensors, opts: Any) -> Later[torch.Tensor]:
+        operation, scaled = _operation_on(parts, opts)
+        return self._reduce_part("dist.reduce_scatter()", scaled, operation)
 
     def _sum_sparse(self, name: str, tensor: torch.Tensor) -> Later[torch.Tensor]:
         """Starts a sum that has an entry wherever any rank has one, even if it is zero, as SparseAdam needs."""
@@ -189,6 +199,15 @@ class GroupCalls(_Base):
             return torch.sparse_coo_tensor(places, entries, tensor.shape, check_invariants=True).coalesce()
 
         return total
+
+
+def _operation_on(inputs: Tensors, opts: Any) -> tuple[str, Tensors]:
+    """Returns the name that `tensors.reduce` has for a call's operation, and the tensors to which it applies."""
+    operation = "sum" if opts is None else opts.reduceOp.op.name.lower()
+    if operation == "premul_sum":
+        _, factor = opts.reduceOp.__getstate__()
+        return "sum", [tensor.detach() * factor for tensor in inputs]
+    return "mean" if operation == "avg" else operation, inputs
 
 
 def _all_of[T](results: Sequence[Later[T]]) -> Later[list[T]]:

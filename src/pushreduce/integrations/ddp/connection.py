@@ -69,6 +69,7 @@ def start(
         coordinator.background_tasks.add(store.serve)
     process_group.register(coordinator, partial(WorldGroup, messages=messages, timeout=timeout, store=store))
     original(process_group.BACKEND, store=store, rank=ranks.rank, world_size=ranks.size)
+    torch_group.use_within_hosts()
     # Libraries decide by this name whether they wrap the model in DDP, and on which device they communicate.
     default_backend = "nccl" if torch.cuda.device_count() else "gloo"
     torch_private.rename_backend(

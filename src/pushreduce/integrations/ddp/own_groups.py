@@ -27,6 +27,8 @@ from pushreduce.engine.uncompiled import uncompiled
 from pushreduce.integrations.ddp import time_limits
 from pushreduce.integrations.ddp.messages import PeerMessages, Ticket
 
+_RING_BYTES = 1 << 16
+"""The size of a whole from which its parts go round a ring. Below it, the further hops would cost more."""
 _WorkBase: Any = dist.Work
 
 
@@ -102,6 +104,8 @@ class _Work(_WorkBase):
 
 class Subgroup(GroupCalls):
     """A group of any ranks. In a collective call, each member sends its tensors to all others.
+
+    Large all-gathers and reduce-scatters go round a ring instead, and wait for it, because each member passes parts on.
 
     Args:
         members: The members' ranks in the whole job, in the order of their ranks in the group.
@@ -181,6 +185,44 @@ class Subgroup(GroupCalls):
         parts = self._exchange(name, self._packed(tensor))
         return lambda: [*map(codec.unpack_tensor, parts())]
 
+    def _gather_parts(self, name: str, tensor: torch.Tensor, num_bytes: int) -> Later[list[torch.Tensor]]:
+        if num_bytes < _RING_BYTES or self._size <= 2:
+            return self._gather(name, tensor)
+        tensors.count_gathered(self._coordinator, tensor)
+        self._meet(name)
+        parts = {self._rank: tensor}
+        for distance in range(1, self._size):
+            sent = parts[(self._rank - distance + 1) % self._size]
+            parts[(self._rank - distance) % self._size] = self._pass_on(name, sent)
+        return lambda: [parts[rank].to(tensor.device) for rank in range(self._size)]
+
+    def _reduce_part(self, name: str, parts: Tensors, operation: str) -> Later[torch.Tensor]:
+        if sum(part.nbytes for part in parts) < _RING_BYTES:
+            return super()._reduce_part(name, parts, operation)
+        tensors.check_operation(name, operation)
+        self._coordinator.num_reduced_elements += sum(part.numel() for part in parts)
+        self._meet(name := f"{name} of {tensors.describe(parts[0])} by {operation}")
+        for work in self._unfinished:  # The parts may be their outputs.
+            work.wait()
+        is_scaled = operation == "mean" and parts[0].is_floating_point()  # A sum could overflow in float16.
+        if is_scaled:
+            parts = [part.detach() / self._size for part in parts]
+        total = parts[self._rank - 1].detach()
+        for distance in range(2, self._size + 1):
+            own = parts[self._rank - distance].detach()
+            received = self._pass_on(name, total).to(own.device)
+            total = tensors.combine([received, own], "sum" if operation == "mean" else operation)
+        return lambda: total // self._size if operation == "mean" and not is_scaled else total
+
+    def _pass_on(self, name: str, tensor: torch.Tensor) -> torch.Tensor:
+        """Sends a tensor to the next member, and waits for that of the previous one."""
+        topic = f"{self._topic} ring"
+        following = self._members[(self._rank + 1) % self._size]
+        self._messages.send(following, topic, codec.encode([name, self._packed(tensor)]))
+        ticket = self._messages.claim(self._members[self._rank - 1], topic)
+        self.wait_for(lambda: self._senders_of_missing([ticket]), None, tensor)
+        return codec.unpack_tensor(self._value_in(ticket, name))
+
     def _broadcast(self, name: str, tensor: torch.Tensor, root: int) -> Later[torch.Tensor]:
         own = self._packed(tensor) if self._rank == root else None
         parts = self._exchange(f"{name} of {tensors.describe(tensor)} from rank {root}", own)
@@ -194,11 +236,24 @@ class Subgroup(GroupCalls):
         return codec.pack_tensor(tensor)
 
     def _exchange(self, name: str, value: Any) -> Later[list[Any]]:
-        """Works like `_send_to_members`, but first lets a running algorithm serve a rank that has more steps."""
+        self._meet(name)
+        return self._send_to_members(name, value)
+
+    def _meet(self, name: str) -> None:
+        """Lets a running algorithm serve a rank that has more steps."""
         coordinator = self._coordinator
         if coordinator.members and self._size == coordinator.communicator.size and may_use_coordinator():
             coordinator.barrier(name)
-        return self._send_to_members(name, value)
+
+    def _value_in(self, ticket: Ticket, name: str) -> Any:
+        """Takes a message that has arrived, and checks that it belongs to the named call."""
+        other_name, value = codec.decode(self._messages.take(ticket))
+        if other_name != name:
+            raise CoordinationError(
+                f"rank {self._members[self._rank]} has called {name}, but rank {ticket.sender} has called "
+                f"{other_name}: all ranks of a group must make the same calls in the same order"
+            )
+        return value
 
     def _send_to_members(self, name: str, value: Any) -> Later[list[Any]]:
         """Sends a value to all members, and claims theirs."""
@@ -209,14 +264,7 @@ class Subgroup(GroupCalls):
 
         @cache
         def values() -> list[Any]:
-            calls = [codec.decode(self._messages.take(ticket)) for ticket in tickets]
-            for ticket, (other_name, _) in zip(tickets, calls, strict=True):
-                if other_name != name:
-                    raise CoordinationError(
-                        f"rank {self._members[self._rank]} has called {name}, but rank {ticket.sender} has called "
-                        f"{other_name}: all ranks of a group must make the same calls in the same order"
-                    )
-            return [other_value for _, other_value in calls]
+            return [self._value_in(ticket, name) for ticket in tickets]
 
         self._tickets += tickets
         self._started.append(values)
@@ -300,6 +348,18 @@ class WorldGroup(ProcessGroupOverMPI):
 
     def recv_anysource(self, *arguments: Any) -> Any:
         return self._pairs.recv_anysource(*arguments)
+
+    def _gather_parts(self, name: str, tensor: torch.Tensor, num_bytes: int) -> Later[list[torch.Tensor]]:
+        if num_bytes < _RING_BYTES or self._size <= 2:
+            return self._gather(name, tensor)
+        self._coordinator.barrier(f"{name} of {num_bytes} bytes")  # Only the coordinator compares all calls.
+        return self._pairs._gather_parts(name, tensor, num_bytes)
+
+    def _reduce_part(self, name: str, parts: Tensors, operation: str) -> Later[torch.Tensor]:
+        if (num_bytes := sum(part.nbytes for part in parts)) < _RING_BYTES:
+            return super()._reduce_part(name, parts, operation)
+        self._coordinator.barrier(f"{name} of {num_bytes} bytes")
+        return self._pairs._reduce_part(name, parts, operation)
 
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
         self._pairs.monitored_barrier(timeout)

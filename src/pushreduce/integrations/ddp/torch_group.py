@@ -14,16 +14,19 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial, partialmethod
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from pushreduce import patches, torch_private
+from pushreduce.algorithms.base.group import group_of
 from pushreduce.communication.interface.agent_messages import Stopped
+from pushreduce.communication.interface.agreement import build_on_all
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.devices import nccl
+from pushreduce.communication.runtime.devices.host_memory import open_store
 from pushreduce.communication.runtime.health import keepalive, script_sockets
 from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.communication.torch_distributed.bootstrap import INTERFACE_VARIABLE, LOOPBACK
@@ -34,6 +37,7 @@ from pushreduce.engine.collectives import process_group, tensors
 from pushreduce.engine.collectives.coordinator import Coordinator, coordinator_of
 from pushreduce.engine.uncompiled import uncompiled
 from pushreduce.integrations.ddp import time_limits
+from pushreduce.integrations.overrides import overriding
 
 _FUNCTIONAL = f"torch.distributed.{patches.FUNCTIONAL_MODULE}"
 _GATHERED_ARGUMENTS = {
@@ -97,12 +101,45 @@ def start(init_process_group: Callable[..., None], given: Mapping[str, Any]) -> 
     store.set_timeout(given.get("timeout") or dist.constants.default_pg_timeout)
     creation = "torch.distributed.distributed_c10d:_new_process_group_helper"
     patches.install(creation, partial(_create_group, groups), in_all_modules=False, layer="ddp")
-    if has_agent():
-        threading.Thread(target=_stop_after_interruption, name="interruption", daemon=True).start()
+    _end_waits_after_interruption()
     init_process_group(
         **{**given, "init_method": None, "store": store, "rank": ranks.rank, "world_size": ranks.size}
     )
     _watch_calls(coordinator_of(ranks))
+
+
+def use_within_hosts() -> None:
+    """Gives the script torch's own groups within a host, although its default group is ours. It is collective."""
+    ranks = process.own_communicator()
+    if not all(ranks.allgather(sys.platform == "linux")) or max(ranks.allgather(ranks.local_size)) == 1:
+        return
+    hosts = build_on_all(ranks, lambda: group_of(ranks).split_by_host(ranks))
+    store = dist.PrefixStore(f"script {next(_numbers)}", build_on_all(ranks, lambda: open_store(hosts.host)))
+    local = {rank for rank, host in enumerate(hosts.host_of_rank) if host == hosts.host_of_rank[ranks.rank]}
+
+    def new_group(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        given = inspect.signature(original).bind(*arguments, **keywords).arguments
+        members = range(ranks.size) if given.get("ranks") is None else given["ranks"]
+        is_local = ranks.rank in members and local.issuperset(map(int, members)) and len(members) < ranks.size
+        if is_default() or not (is_local and _offer(given.get("backend") or dist.get_backend(), len(local))):
+            return original(*arguments, **keywords)
+        nccl.stay_on_host()
+        _end_waits_after_interruption()
+        create_gloo = partialmethod(_create_on_loopback, dist.ProcessGroupGloo.__init__)
+        with torch_private.making_own_groups(store), overriding(dist.ProcessGroupGloo, __init__=create_gloo):
+            return original(*arguments, **keywords)
+
+    patches.install("torch.distributed.distributed_c10d:_new_group_with_tag", new_group, in_all_modules=False)
+
+
+def _create_on_loopback(group: Any, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+    _create_gloo(LOOPBACK, original, group, *arguments, **keywords)
+
+
+@cache
+def _end_waits_after_interruption() -> None:
+    if has_agent():
+        threading.Thread(target=_stop_after_interruption, name="interruption", daemon=True).start()
 
 
 def _create_gloo(
