@@ -14,6 +14,7 @@ nav:
       - An unchanged script: docs/run.md
       - From one terminal: docs/ssh.md
       - A program for torchrun: docs/run_ddp.md
+      - Sharded models: docs/sharded_models.md
       - Your own loop: docs/your_own_loop.md
       - What auto chooses: docs/automatic_choice.md
       - The slowest links: docs/slowest_links.md

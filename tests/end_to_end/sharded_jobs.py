@@ -44,7 +44,8 @@ def distance(first: dict[str, torch.Tensor], second: dict[str, torch.Tensor]) ->
 
 def compare_runs(hosts: str, options: str, cwd: Path, tolerance: float = 1e-9) -> None:
     # A sharded run always drains to evaluate.
-    train(hosts, f"{options} --run-dir plain --worker host --drain-to-evaluate", cwd)
+    worker = "" if "allreduce" in options else "--worker host"
+    train(hosts, f"{options} --run-dir plain {worker} --drain-to-evaluate", cwd)
     assert "Warning" not in train(hosts, f"{options} --run-dir sharded --fsdp", cwd)
     found = distance(run_files.model(cwd / "plain"), run_files.model(cwd / "sharded"))
     print(f"largest difference: {found:.1e}")

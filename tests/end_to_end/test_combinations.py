@@ -44,7 +44,7 @@ def read_table():
     cells = {}
     for row, *answers in (line.strip("| ").split(" | ") for line in lines[1:]):
         for column, answer in zip(COLUMNS, answers, strict=True):
-            cells[row, column] = {"yes": "trained", "no": "refused"}[answer]
+            cells[row, column] = {"yes": "trained", "no": "refused", "on equal hosts": "refused"}[answer]
     assert {row for row, _ in cells} == set(ROWS)
     return cells | {
         ("Streaming Local SGD", *each): "trained" for each in (*combinations(COLUMNS, 2), COLUMNS)

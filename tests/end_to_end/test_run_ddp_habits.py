@@ -107,7 +107,7 @@ def test_a_script_with_a_costly_habit_is_told_so(hosts, habit, exit_code, text):
         slow(FORECAST, "contrastive_in_compiled_code", 0, "because the script gathers features"),
         slow(FORECAST, "contrastive_without_gradient", 0, "If the loss compares the ranks' features"),
         slow(FORECAST, "contrastive_by_sending", 0, "because the script gathers features"),
-        slow((), "sharded", 0, "no further communication is overlapped"),
+        slow((), "sharded", 0, "the script shards across hosts"),
         slow((), "uneven_without_join", 2, "error: another rank has ended, but rank 1 still waits for it"),
         slow((), "killed", 2, "with signal 9"),
     ],

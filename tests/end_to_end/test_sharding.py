@@ -31,6 +31,7 @@ FEW_IMAGES = "--dataset synthetic --image-size 8 --num-synthetic-samples"
     ("hosts", "options"),
     [
         ("2,1", f"{ADAMW} --max-grad-norm 0.5"),
+        ("2,2", "--model mlp --algorithm allreduce --optimizer adamw --base-lr 0.01"),
         (
             "1,3",
             f"--model cnn --compression 2bit --accumulation-steps 2 {FEW_IMAGES} 160 --batch-size-per-rank 4",
@@ -41,7 +42,7 @@ FEW_IMAGES = "--dataset synthetic --image-size 8 --num-synthetic-samples"
             f"{FEW_IMAGES} 64 --batch-size-per-rank 16",
         ),
     ],
-    ids=["mlp", "cnn", "resnet"],
+    ids=["mlp", "synchronous", "cnn", "resnet"],
 )
 def test_train_equals_an_unsharded_run(hosts, options, tmp_path):
     compare_runs(hosts, f"{DIGITS} --epochs 1 {options}", tmp_path, 1e-4 if "float32" in options else 1e-9)

@@ -78,19 +78,24 @@ def meant_by(name: str, settings: Mapping[str, Any], *, needs_local_steps: bool 
 
     Args:
         settings: The settings that were given with the name.
-        needs_local_steps: Whether hosts join the job, or the model is sharded.
+        needs_local_steps: Whether hosts join the job.
     """
     has_setting = settings.get("pace") == "own" or settings.get("outer") == "whitened"
     return STREAMING if name == AUTO and (needs_local_steps or has_setting) else name
 
 
 def problem_with_forecast(name: str, settings: Mapping[str, Any], *, needs_local_steps: bool = False) -> str:
-    """Returns a refusal if `name` is `forecast` but comes with a request for local steps, or "". See `meant_by`."""
+    """Returns a refusal if `name` is `forecast` but comes with a request for local steps, or "".
+
+    Args:
+        needs_local_steps: Whether hosts join the job, or the model is sharded, so that only local steps could hide
+            its communication.
+    """
     if name != FORECAST or meant_by(AUTO, settings, needs_local_steps=needs_local_steps) == AUTO:
         return ""
     return (
-        "hosts that join, a sharded model, an own pace and the whitened outer step all need local steps, which "
-        f"{FORECAST} does not take: choose the algorithm {STREAMING}"
+        f"{FORECAST} does not work with hosts that join, a sharded model, an own pace or the whitened outer step: "
+        f"choose the algorithm {AUTO} or {STREAMING}"
     )
 
 

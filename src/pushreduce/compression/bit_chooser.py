@@ -319,7 +319,7 @@ class BitChooser:
     def _probe(self, wait: Wait, num_elements: int) -> None:
         self._has_probed = True
         device = self._parameters[0].device
-        self._link = probe_link(self._communicator, num_elements, device, self._name, wait)
+        self._link = probe_link(self._communicator, self._control, num_elements, device, self._name, wait)
 
     def _has_own_room(self) -> bool:
         """Returns whether this rank's device has the memory for residuals, beside the steps' peak."""

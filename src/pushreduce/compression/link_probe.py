@@ -35,9 +35,14 @@ def gather_async(communicator: Averaging, own: Sequence[float], name: str) -> Ha
 
 
 def probe_link(
-    communicator: Averaging, num_elements: int, device: torch.device, name: str, wait: Wait
+    communicator: Averaging,
+    control: Averaging,
+    num_elements: int,
+    device: torch.device,
+    name: str,
+    wait: Wait,
 ) -> Link:
-    """Times averages of growing size, up to `num_elements`. It is collective."""
+    """Times averages of growing size, up to `num_elements`. It is collective, and equal on the ranks of `control`."""
 
     def seconds_of(size: int) -> float:
         # Random values keep a VPN that compresses its traffic from looking faster than it is.
@@ -45,7 +50,7 @@ def probe_link(
         values = torch.rand(size, generator=generator, dtype=torch.float32, device="cpu").to(device)
         began_at = communicator.clock.now()
         wait(communicator.average_async(values, f"{name}.{size}", out=values))[-1].item()
-        by_rank = wait(gather_async(communicator, [communicator.clock.now() - began_at], name))
+        by_rank = wait(gather_async(control, [communicator.clock.now() - began_at], name))
         return float(by_rank.min())  # The others have also waited for that rank.
 
     latency = min(seconds_of(1), seconds_of(1))

@@ -111,7 +111,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             added to the next gradient. A setting that the chosen algorithm does not have is an error.
             With `pace="own"`, which "streaming" and "localsgd" accept, a fast rank takes more steps instead of waiting.
             "streaming" also accepts `outer="whitened"`, whose local steps move farther and suit pre-training. With
-            either of these, with `join` or with a sharded model, "auto" means "streaming".
+            either of these or with `join`, "auto" means "streaming".
 
     Raises:
         ValueError: On all ranks, if a setting is invalid, if the arguments or models differ between ranks, if the
@@ -212,7 +212,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         automatic: AutomaticChoice | None = None
         if is_automatic:
             job = self._takeover.job if self._takeover else Job() if divide_batches else None
-            name = algorithms.meant_by(algorithm, settings, needs_local_steps=is_sharded(model))
+            name = algorithms.meant_by(algorithm, settings)
             if join is not None:
                 automatic = JoiningChoice(ranks, model, wrapped, settings.get("outer", SCALED))
             elif name == algorithms.AUTO:

@@ -250,6 +250,10 @@ def build_algorithm(
 
         live = LiveHost(model, optimizer, communicator, settings, join)
     implementation = spec(name).load_implementation(settings, drop_in=drop_in)
+    if sharded is not None and not spec(name).among_hosts:  # The backward passes average the gradients.
+        from pushreduce.engine.sharding.synchronous import CountingSteps
+
+        implementation = CountingSteps
 
     def build_among(workers: Communicator) -> Algorithm:
         try:
@@ -260,7 +264,7 @@ def build_algorithm(
 
     if worker != "host" and sharded is None and live is None:
         return build_among(communicator)
-    if not spec(name).among_hosts:
+    if sharded is None and not spec(name).among_hosts:
         raise ValueError(
             f"{spec(name).title} averages over all ranks, so hosts as workers change nothing: use process workers"
         )

@@ -76,9 +76,10 @@ def plain_optimizer(model, kind=torch.optim.AdamW):
 
 
 def wrap(model, name="lasgd", *, kind=torch.optim.AdamW, plain=None, **options):
-    algorithm, settings = SETTINGS.get(name, (name, {}))
+    algorithm, settings = SETTINGS.get(name, (name.removeprefix("chosen "), {}))
     plain = plain or plain_optimizer(model, kind)
-    return DistributedOptimizer(plain, model, algorithm, worker="host", **settings, **options)
+    worker = "process" if algorithm == "allreduce" else "host"
+    return DistributedOptimizer(plain, model, algorithm, worker=worker, **settings, **options)
 
 
 def loss_at(model, step):
@@ -128,6 +129,19 @@ def compare(name, **options):
         print(f"{name} {options}: largest difference {found:.1e}, samples and bytes {results[3]}")
     assert found < 1e-9
     assert results[1] == results[3]
+
+
+def the_default_is_synchronous():
+    changes = []
+    for is_sharded, name in ((False, "allreduce"), (True, "allreduce"), (True, "auto")):
+        model = new_model(is_sharded)
+        optimizer = DistributedOptimizer(plain_optimizer(model), model, name, max_grad_norm=0.1)
+        train(model, optimizer, range(4))
+        assert (optimizer.name, optimizer.global_samples) == ("allreduce", 4 * 8 * pushreduce.size())
+        changes.append({name: each for name, each in end(model, optimizer).items() if "running" not in name})
+    assert distance(changes[0], changes[1]) < 1e-9
+    assert distance(changes[0], changes[2]) < 0.01  # A busy machine may make it round.
+    resumes_exactly(["allreduce"])
 
 
 def equals_unsharded():
@@ -213,7 +227,7 @@ def resumes_exactly(names=("streaming",)):
 
 
 def resumes_exactly_in_all_settings():
-    resumes_exactly([*SETTINGS, "auto"])
+    resumes_exactly([*SETTINGS, "chosen streaming"])
 
 
 def distributed_checkpoint_per_host():
@@ -397,7 +411,9 @@ def refusals():
         pass
 
     refused(
-        "sgp cannot train a model that FSDP shards: choose lasgd, localsgd or streaming", new_model(), "sgp"
+        "sgp cannot train a model that FSDP shards: choose allreduce, lasgd, localsgd or streaming",
+        new_model(),
+        "sgp",
     )
     refused("whole gradients", new_model(), "localsgd", allreduce_warmup_steps=2)
     refused("OwnAdam may keep its own copy", new_model(), kind=OwnAdam)
@@ -491,7 +507,7 @@ def wrong_states_are_refused():
 
 def autos_own_drain_is_not_seen():
     model = new_model()
-    optimizer = DistributedOptimizer(plain_optimizer(model), model, "auto")
+    optimizer = DistributedOptimizer(plain_optimizer(model), model, "streaming")
     first = optimizer.algorithm
     optimizer._automatic.chosen = optimizer._automatic.chosen._replace(settings={})  # It must choose anew.
     for step in range(10):

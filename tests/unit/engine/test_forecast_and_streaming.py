@@ -45,14 +45,15 @@ def test_auto_with_the_whitened_outer_step_means_streaming_and_says_that_it_move
 
 
 @pytest.mark.parametrize("options", ["--outer whitened", "--pace own", "--fsdp", "--join a,b"])
-def test_a_request_for_local_steps_turns_auto_into_streaming_and_rules_out_a_forecast(options):
-    assert parse(f"--algorithm auto {options}".split()).meant_algorithm == "streaming"
+def test_a_request_for_local_steps_turns_auto_into_streaming_and_like_sharding_rules_out_a_forecast(options):
+    expected = "auto" if options == "--fsdp" else "streaming"
+    assert parse(f"--algorithm auto {options}".split()).meant_algorithm == expected
     with pytest.raises(SettingsError, match="streaming"):
         parse(f"--algorithm forecast {options}".split())
 
 
 def test_a_script_cannot_ask_for_a_forecast_and_local_steps():
-    with pytest.raises(ValueError, match="which forecast does not take: choose the algorithm streaming"):
+    with pytest.raises(ValueError, match="forecast does not work with"):
         Job("forecast", lambda _: 5, outer="whitened").on(2)
 
 

@@ -15,8 +15,8 @@ from pushreduce.workloads.translation.workload import Translation
     ("options", "message"),
     [
         (
-            "--algorithm allreduce",
-            "allreduce cannot train a model that FSDP shards: choose lasgd, localsgd or streaming",
+            "--algorithm sgp",
+            "sgp cannot train a model that FSDP shards: choose allreduce, lasgd, localsgd or streaming",
         ),
         ("--algorithm localsgd --allreduce-warmup-steps 2", "remove --allreduce-warmup-steps"),
         ("--ema-decay 0.9", "--ema-decay does not work"),

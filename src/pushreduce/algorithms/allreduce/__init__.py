@@ -13,6 +13,7 @@ SPEC = AlgorithmSpec(
     oracle="pushreduce.algorithms.allreduce.oracle:replay",
     cost_model="pushreduce.algorithms.allreduce.cost_model:VARIANTS",
     among_hosts=False,
+    allows_sharding=lambda _: True,
     is_baseline=True,
     payload_description="the gradients, by an all-reduce in every step",
     traffic_model_sizes=2.0,

@@ -84,6 +84,10 @@ _SIGN_OF_TORCHRUN = re.compile(
 _SECOND_PROCESS = (
     "error: the command trains in more than one process: give pushreduce run one for a single GPU"
 )
+_SECOND_RANK = (
+    "error: the command is a launcher, which starts ranks itself: give --ddp the program that it starts, such as "
+    "-m trl.scripts.sft for trl sft"
+)
 _WITHOUT_GROUP = (
     "it has started no process group: give it the options that it needs under torchrun, or remove --ddp"
 )
@@ -319,7 +323,8 @@ class Script:
         match message:
             case Ready() if rank.ready is not None:
                 # Each process sends it once, so the command has started a second one that trains.
-                self.reported_failure = Failed(_SECOND_PROCESS, BAD_INPUT, is_printed=False)
+                line = _SECOND_RANK if self._options.is_ddp else _SECOND_PROCESS
+                self.reported_failure = Failed(line, BAD_INPUT, is_printed=False)
             case Ready():
                 rank.ready = message
                 self.start_up_seconds = time.monotonic() - self._started_at

@@ -17,6 +17,8 @@ from typing import Protocol
 
 import torch
 
+from pushreduce.communication.interface.averaging import Averaging
+from pushreduce.communication.interface.handles import Handle
 from pushreduce.communication.interface.stages import Hosts, Stage, Stages
 from pushreduce.communication.interface.wire_format import scratch, tiles
 
@@ -127,6 +129,16 @@ class HostAverage:
         del summed
         yield hosts.all_gather("sums", by_host)
         self._whole.decode(message[None], 1 / hosts.num_ranks, mean)
+
+
+def average_in_stages(
+    averaging: Averaging, buffer: torch.Tensor, name: str, out: torch.Tensor | None
+) -> Handle:
+    """Implements `Averaging.average_async` with `run_stages_async`."""
+    mean = buffer.clone() if out is None else out.copy_(buffer)
+    values = mean.view(-1)
+    average = HostAverage(averaging.hosts, PlainFormat(values.dtype, averaging.size), len(values))
+    return averaging.run_stages_async(mean, name, average.stages(values, values[:0]))
 
 
 class PlainFormat:

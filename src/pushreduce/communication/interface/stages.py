@@ -71,6 +71,7 @@ class Hosts:
     """
 
     def __init__(self, machines: Sequence[Hashable], rank: int) -> None:
+        self.machines = machines
         if len(set(machines)) == 1:
             machines = range(len(machines))
         by_host: dict[Hashable, list[int]] = {}

@@ -16,7 +16,7 @@ from pushreduce.communication.interface.averaging import Averaging
 from pushreduce.communication.interface.clock import Clock, WallClock
 from pushreduce.communication.interface.deferred_mean import DeferredMean
 from pushreduce.communication.interface.handles import Handle
-from pushreduce.communication.interface.host_average import HostAverage, PlainFormat
+from pushreduce.communication.interface.host_average import average_in_stages
 from pushreduce.communication.interface.stages import Hosts, Stage, Stages, WhenDone
 from pushreduce.communication.interface.wire_format import HalfPrecision, WireFormat
 from pushreduce.communication.runtime import stage_threads
@@ -174,10 +174,7 @@ class GlooAveraging(Averaging):
         return Hosts([greeting.machine for greeting in self._greetings], self.rank)
 
     def average_async(self, buffer: torch.Tensor, name: str, *, out: torch.Tensor | None = None) -> Handle:
-        mean = buffer.clone() if out is None else out.copy_(buffer)
-        values = mean.view(-1)
-        average = HostAverage(self.hosts, PlainFormat(values.dtype, self.size), len(values))
-        return self.run_stages_async(mean, name, average.stages(values, values[:0]))
+        return average_in_stages(self, buffer, name, out)
 
     def run_stages_async(self, values: torch.Tensor, name: str, stages: Stages) -> Handle:
         gloo = self._gloo

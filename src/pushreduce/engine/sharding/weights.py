@@ -18,6 +18,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from pushreduce.algorithms.allreduce.settings import AllReduceSettings
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.differing import differing, merge
 from pushreduce.algorithms.base.finite import sum_of
@@ -30,7 +32,9 @@ from pushreduce.communication.interface.agreement import AgreedError, build_on_a
 from pushreduce.communication.interface.broadcast import broadcast_differing
 from pushreduce.communication.interface.communicator import Communicator, HostGroup
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.compression.link_probe import gather_async
 from pushreduce.engine.host_weights import Call, HostWeights
+from pushreduce.engine.sharding import synchronous
 from pushreduce.engine.sharding.lockstep import Activity, Lockstep
 from pushreduce.engine.sharding.on_demand import OnDemand
 from pushreduce.engine.sharding.shards import Shards, local_part, reshard, roots_of, shard_state
@@ -124,6 +128,10 @@ class ShardedWeights(HostWeights):
         check_sharded(name, settings, model, optimizer, communicator)
         self.frozen_checksums = check_frozen(model, communicator)
         hosts = group_of(communicator).split_by_host(communicator)
+        self._all_ranks = communicator if name == ALL_REDUCE.algorithm else None
+        """The job's ranks, if they average their gradients."""
+        if self._all_ranks is not None:
+            synchronous.average_shards(model, communicator, settings or AllReduceSettings())
         self.optimizer = optimizer
         self._host = hosts.host
         self._leaders = hosts.leaders
@@ -164,6 +172,8 @@ class ShardedWeights(HostWeights):
 
     def close(self) -> None:
         self.lockstep.close()
+        if self._all_ranks is not None:
+            synchronous.stop_averaging(self.shards.model)
 
     # -- a round ---------------------------------------------------------------------------------------------------
 
@@ -189,12 +199,19 @@ class ShardedWeights(HostWeights):
             publish()
             self._host.barrier()
         self.lockstep.awaits_backward &= not own.samples
+        finishing, num_repeated = own.finishing * len(samples), self.num_repeated
+        if self._all_ranks is not None and not finishing:
+            row = samples[self._host.rank], own.stop_wanted, num_repeated if self._host.rank == 0 else 0
+            with self._timed("blocked_seconds"):
+                rows = gather_async(self._all_ranks, row, "shards.counters").wait()
+            samples, stops, repeated = rows.round().long().T.tolist()
+            num_repeated = sum(repeated)
         total = 0
         if min(samples) > 0:
             self._weigh_gradients(samples, loss_divisor)
-            total = max(sum(samples) - self.num_repeated, 1)
+            total = max(sum(samples) - num_repeated, 1)
             self.num_repeated = 0
-        return ControlCounters(total, own.finishing * len(samples), sum(stops))
+        return ControlCounters(total, finishing, sum(stops))
 
     def await_reads(self) -> None:
         """Waits until the leader's GPU has read the whole model. After the next barrier, the ranks may write to it."""

@@ -31,26 +31,26 @@ from pushreduce.engine.notices import say_above_bars
 from pushreduce.engine.uncompiled import uncompiled
 
 REFERENCE = "DDP's"
-_OTHER_MODEL = "the loaded CompressionState belongs to a model with other trainable parameters: use a new one"
+OTHER_MODEL = "the loaded CompressionState belongs to a model with other trainable parameters: use a new one"
 
 
 class HookLink:
     """The way in which a hook reaches the other ranks and the user. A job of pushreduce's overrides the methods.
 
     Args:
-        group: The process group of the DDP wrapper.
+        group: The process group of the DDP wrapper, or of a shard's replicas if they have one.
         averaging: Carries the gradients.
         control: Carries small messages on other connections than the group's, so they need no order with DDP's calls.
         name: The prefix of the averages' names.
     """
 
-    def __init__(
-        self, group: dist.ProcessGroup, averaging: Averaging, control: Averaging, name: str = "gradients"
-    ) -> None:
+    def __init__(self, group: Any, averaging: Averaging, control: Averaging, name: str = "gradients") -> None:
         self.group = group
         self.averaging = averaging
         self.control = control
         self.name = name
+        self.reference = REFERENCE
+        """Whose model the user is promised."""
 
     def timing(
         self, cause: Literal["link", "arithmetic"], device: torch.device
@@ -70,7 +70,7 @@ class HookLink:
 
     def announce(self, chooser: BitChooser) -> None:
         """Tells the user which model to expect, if the chooser has a new width to announce."""
-        if (sentence := chooser.announcement(REFERENCE)) and self.averaging.rank == 0:
+        if (sentence := chooser.announcement(self.reference)) and self.control.rank == 0:
             say_above_bars(f"pushreduce: {sentence}")
 
 
@@ -166,7 +166,7 @@ class BucketAverager:
             self._loaded = state if state["residuals"] else None
             return
         if state["residuals"] and len(state["shapes"]) != len(self._parameters):
-            raise UsageError(_OTHER_MODEL)
+            raise UsageError(OTHER_MODEL)
         self._loaded = None
         residuals = self._residuals_in(state, len(self._parameters)) if state["residuals"] else {}
         self.buckets.load_state_dict({"rests": residuals})
@@ -176,7 +176,7 @@ class BucketAverager:
         order = self._stored_order
         first = len(state["shapes"]) - len(order)
         if first < 0 or state["shapes"][first:] != [list(self._parameters[index].shape) for index in order]:
-            raise UsageError(_OTHER_MODEL)
+            raise UsageError(OTHER_MODEL)
         places = enumerate(order[:count], first)
         return {index: state["residuals"][place] for place, index in places if place in state["residuals"]}
 
@@ -239,7 +239,7 @@ class BucketAverager:
             self.buckets.add_residuals(self._residuals_in(loaded, len(new)))
             if len(loaded["shapes"]) > len(self._parameters):
                 if is_last or not new:
-                    raise UsageError(_OTHER_MODEL)
+                    raise UsageError(OTHER_MODEL)
                 self._loaded = loaded
         if new:
             with self._link.timing("link", new[0].device):

@@ -8,12 +8,14 @@ import torch
 import torch.distributed as dist
 
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.interface.part_averaging import averaging_among
 from pushreduce.communication.runtime import launch
 from pushreduce.communication.torch_distributed.group_averaging import GlooAveraging, GroupAveraging
-from pushreduce.compression.setting import WIDTHS, compression_named, compression_of_width
+from pushreduce.compression.setting import WIDTHS, Compression, compression_named, compression_of_width
 from pushreduce.engine.collectives.group_calls import GroupCalls
 from pushreduce.engine.uncompiled import uncompiled
 from pushreduce.integrations.ddp.bucket_averager import BucketAverager, HookLink
+from pushreduce.integrations.ddp.shard_averager import HYBRID_SHARDING, ShardAverager, Sharding
 
 _EXACT_BITS = WIDTHS[0]
 _KEYS = ("position", "shapes", "residuals")
@@ -45,7 +47,7 @@ class CompressionState:
         self.process_group = process_group
         self._has_lost_group = False
         """Whether the state had a process group before it was pickled."""
-        self._averager: BucketAverager | None = None
+        self._averager: BucketAverager | ShardAverager | None = None
         self._loaded = _state_without_residuals()
         """The state from which the averager will start."""
         self._position: list[int] = []
@@ -117,10 +119,28 @@ class CompressionState:
     @uncompiled
     def _average(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
         if self._averager is None:
-            self._averager = self._new_averager(bucket.buffer().device)
-            self.load_state_dict(self._loaded)
-            self._loaded = _state_without_residuals()
+            self._begin(self._new_averager(bucket.buffer().device))
+        assert isinstance(self._averager, BucketAverager)
         return self._averager.average(bucket)
+
+    def _begin(self, averager: BucketAverager | ShardAverager) -> None:
+        self._averager = averager
+        self.load_state_dict(self._loaded)
+        self._loaded = _state_without_residuals()
+
+    def _average_shards(self, sharding: Sharding) -> ShardAverager:
+        """A `NewAverager` for the model that `compress_gradients` has been given."""
+        world, replicas = dist.group.WORLD, sharding.replicas
+        assert world is not None
+        if sharding.obstacle_in_job or replicas is None:
+            cause = sharding.obstacle_in_job or f"the model has no replicas: {HYBRID_SHARDING}"
+            raise UsageError(f"compress_gradients cannot compress these gradients, because {cause}")
+        device = sharding.parameters[0].device
+        compression = self._agreed_compression(world, device)
+        self._begin(
+            averager := ShardAverager(_link_of_replicas(replicas, world, device), compression, sharding)
+        )
+        return averager
 
     def _new_averager(self, device: torch.device) -> BucketAverager:
         if self.process_group is None and self._has_lost_group:
@@ -129,11 +149,14 @@ class CompressionState:
             )
         group = self.process_group or dist.group.WORLD
         assert group is not None
+        compression = self._agreed_compression(group, device)
+        return BucketAverager(_link_for(group, device), compression)
+
+    def _agreed_compression(self, group: dist.ProcessGroup, device: torch.device) -> Compression:
         self._position = [dist.get_rank(), group.size()]
         _refuse_other_bits(self._bits, group, device)
         bits = self._bits if group.size() > 1 else _EXACT_BITS
-        compression = compression_named(bits) if bits == "auto" else compression_of_width(bits)
-        return BucketAverager(_link_for(group, device), compression)
+        return compression_named(bits) if bits == "auto" else compression_of_width(bits)
 
 
 def _refuse_other_bits(bits: int | Literal["auto"], group: dist.ProcessGroup, device: torch.device) -> None:
@@ -195,3 +218,14 @@ def _link_for(group: dist.ProcessGroup, device: torch.device) -> HookLink:
         )
     beside = GlooAveraging(group, device)
     return HookLink(group, GroupAveraging(group, beside), beside)
+
+
+def _link_of_replicas(group: dist.ProcessGroup, world: dist.ProcessGroup, device: torch.device) -> HookLink:
+    """Works like `_link_for`, for the replicas of a shard. All ranks choose their bits together."""
+    if isinstance(world, GroupCalls) or launch.is_under_ddp():
+        from pushreduce.integrations.ddp.job_link import JobLink
+
+        return JobLink(group)
+    whole = GlooAveraging(world, device)
+    beside = averaging_among(whole, dist.get_process_group_ranks(group))
+    return HookLink(group, GroupAveraging(group, beside), whole)

@@ -22,7 +22,9 @@ from pushreduce.algorithms.allreduce.bucket_layout import MIN_BUCKETS
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.auto.explanation import same_as
+from pushreduce.compression.setting import Compression
 from pushreduce.engine import process
+from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.collectives.group_calls import GroupCalls
 from pushreduce.engine.keywords import settings_of
 from pushreduce.engine.uncompiled import uncompiled
@@ -31,6 +33,8 @@ from pushreduce.integrations.ddp.bucket_averager import REFERENCE, BucketAverage
 from pushreduce.integrations.ddp.compression_hook import compression_hook
 from pushreduce.integrations.ddp.job_link import JobLink
 from pushreduce.integrations.ddp.request import RankRequest
+from pushreduce.integrations.ddp.shard_averager import REFERENCE as SHARDED_REFERENCE
+from pushreduce.integrations.ddp.shard_averager import ShardAverager, Sharding
 
 Hook = Callable[[Any, dist.GradBucket], torch.futures.Future[torch.Tensor]]
 _MIN_BUCKET_BYTES = 64 << 10
@@ -49,7 +53,7 @@ class DefaultHooks:
             weakref.WeakKeyDictionary()
         )
         self.have_seen_wrapper = False
-        """Whether the script has called a wrapper, and the user has been told what happens to it."""
+        """Whether the script has called a wrapper or a sharded model, and the user has been told what happens to it."""
 
     @cached_property
     def _settings(self) -> AllReduceSettings:
@@ -75,13 +79,38 @@ class DefaultHooks:
         _divide_small_model(wrapper, trained)
         hook = self._hooks[wrapper] = _DefaultHook(wrapper, self._settings)
         torch_private.add_communication_hook(wrapper, hook, _DefaultHook.average)
-        compression = self._settings.chosen_compression
-        if compression.is_none:
-            promises.say_in_next_pass(f"the gradients are not rounded, so you get {model}")
-        elif not compression.is_auto:  # The chooser speaks for itself.
-            promises.say_in_next_pass(
-                f"the gradients travel as {compression.name}, so you get nearly {model}"
+        _say_format(self._settings.chosen_compression, model)
+
+    def averager_of_shards(self, sharding: Sharding) -> ShardAverager | None:
+        """A `NewAverager` for the script's models under FSDP2, which also tells the user what to expect."""
+        if not (self.are_wanted and process.is_initialised()) or process.size() == 1:
+            return None
+        self.have_seen_wrapper = True
+        if sharding.obstacle_in_job:
+            promises.say_once(f"FSDP2's gradients are not compressed, because {sharding.obstacle_in_job}")
+            return None
+        machines = process.own_communicator().hosts.machines
+
+        def spans_hosts(group: dist.ProcessGroup | None) -> bool:
+            return (
+                group is not None
+                and len({machines[rank] for rank in dist.get_process_group_ranks(group)}) > 1
             )
+
+        compression = self._settings.chosen_compression
+        # The ranks' groups may differ if their hosts are of unequal size.
+        own = spans_hosts(sharding.shards), spans_hosts(sharding.replicas)
+        by_rank = coordinator_of(process.own_communicator()).all_gather_object("the first backward()", own)
+        shards_span_hosts, replicas_span_hosts = map(any, zip(*by_rank, strict=True))
+        is_asked_for = not (compression.is_auto or compression.is_none)
+        if shards_span_hosts:
+            promises.say_not_compressed("the shards' traffic is not" if replicas_span_hosts else "nothing is")
+        if sharding.replicas is None or not (replicas_span_hosts or is_asked_for):
+            return None
+        _say_format(compression, same_as(SHARDED_REFERENCE))
+        promises.say_held_back()
+        has_residuals = not self._settings.without_residual
+        return ShardAverager(JobLink(sharding.replicas), compression, sharding, has_residuals=has_residuals)
 
     def give_way(self, reducer: Any, state: Any, scripts_hook: Hook) -> bool:
         """Lets a hook that the script registers late run instead of ours. Returns False if the reducer has none."""
@@ -153,6 +182,13 @@ class _DefaultHook:
         num_active = torch.full([], float(is_active), dtype=torch.float32, device=buffer.device)
         group.allreduce([num_active]).wait()
         buffer.detach().mul_(group.size() / num_active)
+
+
+def _say_format(compression: Compression, model: str) -> None:
+    if compression.is_none:
+        promises.say_in_next_pass(f"the gradients are not rounded, so you get {model}")
+    elif not compression.is_auto:  # The chooser speaks for itself.
+        promises.say_in_next_pass(f"the gradients travel as {compression.name}, so you get nearly {model}")
 
 
 def _obstacle_in(wrapper: DistributedDataParallel) -> str:

@@ -66,6 +66,14 @@ class _Hooks:
         # The script may keep a reference to this function long before an algorithm takes over.
         patches.install("torch.nn.utils:clip_grad_norm_", _clip)
         self._checkpoints.watch()
+        patches.after_import("torch.distributed.fsdp", self._watch_sharded_models)
+
+    def _watch_sharded_models(self) -> None:
+        from pushreduce.integrations.ddp import sharded_models
+
+        sharded_models.average_all(
+            lambda sharding: self._training().default_hooks.averager_of_shards(sharding)
+        )
 
     def _init_process_group(self, original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
         """Connects the ranks, and starts a process group among them."""

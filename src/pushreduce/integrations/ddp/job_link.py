@@ -10,8 +10,8 @@ import torch
 import torch.distributed as dist
 
 from pushreduce.algorithms.auto.explanation import same_as
-from pushreduce.communication.interface.averaging import Averaging
 from pushreduce.communication.interface.handles import Handle
+from pushreduce.communication.interface.part_averaging import averaging_among
 from pushreduce.communication.runtime import launch
 from pushreduce.communication.torch_distributed.group_averaging import GroupAveraging
 from pushreduce.compression.bit_chooser import BitChooser
@@ -20,14 +20,16 @@ from pushreduce.engine import process
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.collectives.group_calls import GroupCalls
 from pushreduce.integrations.ddp import promises
-from pushreduce.integrations.ddp.bucket_averager import REFERENCE, HookLink
+from pushreduce.integrations.ddp.bucket_averager import HookLink
 
 _numbers = itertools.count()
 """Numbers the hooks, whose averages must not have the same names."""
 
 
 class JobLink(HookLink):
-    """The link of a wrapper whose group has all ranks of the job. All ranks must create their links in the same order.
+    """The link of a group with all ranks of the job, or with the replicas of a shard.
+
+    All ranks must create their links in the same order.
 
     If the group is NCCL's, it carries the gradients. Beside gloo, compressed ones take the job's connections. Otherwise
     all do, so they are encrypted if the job is.
@@ -36,9 +38,9 @@ class JobLink(HookLink):
     def __init__(self, group: dist.ProcessGroup) -> None:
         self._ranks = process.own_communicator()
         self._coordinator = coordinator_of(self._ranks)
-        averaging: Averaging = self._ranks
+        averaging = averaging_among(self._ranks, dist.get_process_group_ranks(group))
         if not isinstance(group, GroupCalls):
-            averaging = GroupAveraging(group, beside=self._ranks)
+            averaging = GroupAveraging(group, beside=averaging)
         super().__init__(group, averaging, self._ranks, f"hook.{next(_numbers)}")
 
     def timing(
@@ -60,9 +62,9 @@ class JobLink(HookLink):
         return handle.wait()
 
     def announce(self, chooser: BitChooser) -> None:
-        if sentence := chooser.announcement(REFERENCE):
+        if sentence := chooser.announcement(self.reference):
             # The chooser does not know that the user may have let the hosts differ.
-            promises.say(sentence.replace(f"the same model as {REFERENCE}", same_as(REFERENCE)))
+            promises.say(sentence.replace(f"the same model as {self.reference}", same_as(self.reference)))
             if chooser.bits < max(WIDTHS):
                 self._ranks.explain_slow_link()
         if (advice := chooser.advice()) and launch.is_under_ddp():

@@ -1,4 +1,4 @@
-"""Registers the communication hook on the DDP wrapper of a trainer, which exists only while that trains."""
+"""Compresses the gradients of a sharded model, or of a trainer, whose wrapper exists only while that trains."""
 
 from __future__ import annotations
 
@@ -7,19 +7,24 @@ from importlib import import_module
 from typing import Any, Literal
 
 import torch.distributed as dist
+from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
 from pushreduce import torch_private
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import launch
 from pushreduce.engine.collectives.group_calls import GroupCalls
+from pushreduce.engine.sharding import is_sharded
 from pushreduce.integrations.ddp.compression_hook import CompressionState, compression_hook
 
 _LIGHTNING_PACKAGES = {"lightning": "lightning.pytorch", "pytorch_lightning": "pytorch_lightning"}
 
 
 def compress_gradients(trainer: Any, bits: int | Literal["auto"] = "auto") -> CompressionState:
-    """Gives a `Trainer` of Transformers or Lightning the communication hook. Call it on all ranks, before training.
+    """Compresses the gradients of a `Trainer` of Transformers or Lightning, or of a model that FSDP2 has replicated.
+
+    Call it on all ranks, before training. A trainer must use DDP, or FSDP2 with hybrid sharding. A model must be the
+    outermost module to which `fully_shard` with a two-dimensional mesh, or `replicate`, has been applied.
 
     It has no effect in a single process, or where pushreduce itself averages the trainer's gradients.
 
@@ -30,13 +35,15 @@ def compress_gradients(trainer: Any, bits: int | Literal["auto"] = "auto") -> Co
         The hook's state, whose figures can be logged.
 
     Raises:
-        ValueError: If `trainer` is no such trainer. Training raises it if the ranks do not use DDP.
+        ValueError: If `trainer` is no such trainer or model. Training raises it if the ranks have no replicas.
     """
     state = CompressionState(bits)
     packages = {
         kind.__module__.partition(".")[0] for kind in type(trainer).__mro__ if kind.__name__ == "Trainer"
     }
-    if "transformers" in packages:
+    if isinstance(trainer, Module) and is_sharded(trainer):
+        _register_sharded(state, trainer)
+    elif "transformers" in packages:
         from transformers import TrainerCallback
 
         class CompressionCallback(TrainerCallback):
@@ -52,7 +59,7 @@ def compress_gradients(trainer: Any, bits: int | Literal["auto"] = "auto") -> Co
     else:
         raise UsageError(
             f"compress_gradients has been given a {type(trainer).__name__}: pass a Trainer of Transformers or "
-            "Lightning, or register compression_hook on the DDP wrapper yourself"
+            "Lightning or a model after fully_shard, or register compression_hook on the DDP wrapper yourself"
         )
     return state
 
@@ -61,7 +68,24 @@ def _register_in_lightning(state: CompressionState, trainer: Any, _module: Any) 
     _register(state, trainer.strategy.model)
 
 
+def _register_sharded(state: CompressionState, model: Module) -> None:
+    from torch.distributed.fsdp import FSDPModule  # FSDP is slow to import.
+
+    from pushreduce.integrations.ddp import sharded_models
+
+    root, *inner = (each for each in model.modules() if isinstance(each, FSDPModule))
+    if not set(inner) <= set(root.modules()):  # type: ignore[attr-defined]
+        raise UsageError(
+            "compress_gradients needs one sharded model: call fully_shard on the whole model last"
+        )
+    if dist.get_world_size() > 1:
+        sharded_models.average_one(root, state._average_shards)
+
+
 def _register(state: CompressionState, model: Any) -> None:
+    if is_sharded(model):
+        _register_sharded(state, model)
+        return
     # torch.compile may have put a module of its own around the wrapper.
     wrapper = next((each for each in model.modules() if isinstance(each, DistributedDataParallel)), None)
     if wrapper is not None:
@@ -77,6 +101,6 @@ def _register(state: CompressionState, model: Any) -> None:
     if dist.is_initialized() and dist.get_world_size() > 1 and not is_ours:
         raise UsageError(
             f"compress_gradients needs DDP, but the trainer has left its {type(model).__name__} without that wrapper: "
-            "use its DDP strategy instead of FSDP or DeepSpeed, and in Transformers replace an evaluate() before "
+            "use DDP or FSDP2 instead of FSDP1 or DeepSpeed, and in Transformers replace an evaluate() before "
             "train() with eval_on_start=True"
         )

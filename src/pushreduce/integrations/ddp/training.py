@@ -129,6 +129,7 @@ class Training:
         self._have_compared_resume_points = False
         self._has_stepped_wrapper = False
         """Whether an optimizer has stepped the parameters of a DDP wrapper that the script calls."""
+        self._is_sharded = False
         self._caller = _Caller.SCRIPT
         self._num_steps = 0
         self._num_steps_with_wrapper = 0
@@ -228,7 +229,9 @@ class Training:
             self._num_steps_with_wrapper += 1
             is_due = self._num_steps_with_wrapper == _STEP_OF_CHECK
         elif self._num_steps == _STEP_OF_CHECK:
-            is_due = bool(sharding_of([optimizer, *parameters_of(optimizer)]))
+            # DeepSpeed gives the script's optimizer plain tensors, which hold its shards.
+            sharding = sharding_of([optimizer, *parameters_of(optimizer)])
+            is_due = self._is_sharded = bool(sharding) or "deepspeed" in sys.modules
         else:
             is_due = self._num_steps == _LATE_STEP_OF_CHECK
         if is_due:
@@ -364,7 +367,10 @@ class Training:
         """Tells the user if the script does not train through DDP."""
         if self._request.size == 1 or self._has_stepped_wrapper or self.default_hooks.have_seen_wrapper:
             return
-        if connection.has_made_calls():
+        has_other_hosts = process.is_initialised() and process.own_communicator().local_size < process.size()
+        if self._is_sharded and self.default_hooks.are_wanted and has_other_hosts:
+            promises.say_not_compressed("nothing is")
+        elif connection.has_made_calls():
             say_ddp_averages("no optimizer steps the parameters of a DDP wrapper that the script calls")
         else:
             say_above_bars(f"pushreduce: warning: so far, {_ALONE}")

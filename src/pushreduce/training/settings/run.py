@@ -82,7 +82,7 @@ class Settings(Section):
     def meant_algorithm(self) -> str:
         """The name of the algorithm, which is streaming if auto comes with a request for local steps."""
         return algorithms.meant_by(
-            self.algorithm, dict(leaves(self)), needs_local_steps=self._needs_local_steps
+            self.algorithm, dict(leaves(self)), needs_local_steps=self.join is not None
         )
 
     @property

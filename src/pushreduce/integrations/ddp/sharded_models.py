@@ -1,0 +1,117 @@
+"""Finds the models that FSDP2 shards or replicates, and gives each a `ShardAverager` in its first backward pass.
+
+FSDP2's own hooks see a shard without its parameters, and must have the mean when they return. So this module replaces
+the function that reduces a module's gradients, and those that begin and end a model's pass.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+import torch.distributed as dist
+
+from pushreduce import patches, torch_private
+from pushreduce.integrations.ddp.shard_averager import ShardAverager, Sharding
+
+_STATE = "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState"
+_REDUCE = "torch.distributed.fsdp._fully_shard._fsdp_param_group:foreach_reduce"
+
+
+type NewAverager = Callable[[Sharding], ShardAverager | None]
+"""Returns a model's averager, or None to leave it to FSDP2. It is collective unless there is an obstacle."""
+
+
+@dataclass
+class _Model:
+    parameters: WeakSet[Any] | None = None
+    new_averager: NewAverager | None = None
+    """Is None once it has been called."""
+    averager: ShardAverager | None = None
+    replicas: list[int] | None = None
+
+
+_default: NewAverager | None = None
+_by_root: WeakKeyDictionary[Any, _Model] = WeakKeyDictionary()
+_by_parameter: WeakKeyDictionary[Any, tuple[_Model, int]] = WeakKeyDictionary()
+"""The model of each parameter, and its place there."""
+
+
+def average_all(new_averager: NewAverager) -> None:
+    """Applies to every model that the script does not give to `average_one`. FSDP must have been imported."""
+    global _default
+    _default = new_averager
+    _install()
+
+
+def average_one(module: Any, new_averager: NewAverager) -> None:
+    """Applies to the outermost module of a model to which `fully_shard` or `replicate` has been applied."""
+    _by_root[torch_private.fsdp_state_of(module)] = _Model(new_averager=new_averager)
+    _install()
+
+
+def _install() -> None:
+    patches.install(_REDUCE, _reduce, in_all_modules=False)
+    patches.install(f"{_STATE}._lazy_init", _before_forward)
+    for name in "_root_post_backward_final_callback", "finalize_backward":
+        if torch_private.fsdp_state_has(name):
+            patches.install(f"{_STATE}.{name}", _end_pass)
+
+
+def _before_forward(original: Callable[[Any], None], state: Any) -> None:
+    original(state)
+    model = _by_root.get(state)
+    if model and model.parameters is not None:
+        return
+    if parameters := torch_private.fsdp_parameters_of_root(state):
+        _by_root[state] = model = model or _Model(new_averager=_default)
+        model.parameters = WeakSet(parameters)
+        _by_parameter.update((parameter, (model, place)) for place, parameter in enumerate(parameters))
+
+
+def _end_pass(original: Callable[..., Any], state: Any, **keywords: Any) -> Any:
+    result = original(state, **keywords)
+    # The state of any module may end the pass.
+    if (model := _by_root.get(torch_private.fsdp_root_of(state))) and model.averager:
+        model.averager.end_round()
+    return result
+
+
+def _reduce(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+    call = inspect.signature(original).bind(*arguments, **keywords)
+    call.apply_defaults()
+    given = call.arguments
+    model, _ = _by_parameter.get(given["fsdp_params"][0], (_Model(), 0))
+    group = given["all_reduce_group"]
+    replicas = group and dist.get_process_group_ranks(group)
+    if new_averager := model.new_averager:
+        model.new_averager, model.replicas = None, replicas
+        ordered = sorted(model.parameters or (), key=lambda each: _by_parameter[each][1])
+        trained = [each for each in ordered if each.sharded_param.requires_grad]
+        dtype = given["reduce_dtype"] or given["unsharded_grads"][0].dtype
+        obstacle = _obstacle_in(trained, given)
+        model.averager = new_averager(
+            Sharding(trained, dtype, given["reduce_scatter_group"], group, obstacle)
+        )
+    if (
+        model.averager is None
+        or replicas != model.replicas
+        or not given["unsharded_grads"][0].is_floating_point()
+    ):
+        return original(*arguments, **keywords)
+    result = model.averager.reduce(original, call)
+    if torch_private.current_backward_pass() == -1:  # The script ends its passes itself, and may not tell.
+        model.averager.end_round()
+    return result
+
+
+def _obstacle_in(parameters: Sequence[Any], given: dict[str, Any]) -> str:
+    own_call = given.get("all_reduce_comm")
+    if given["all_reduce_hook"] or (own_call and type(own_call).__name__ != "DefaultAllReduce"):
+        return "the script has its own hook for FSDP2's all-reduce"
+    if any(torch_private.has_hooks_after_accumulation(each.sharded_param) for each in parameters):
+        return "the script uses its gradients during the backward pass"
+    return ""
