@@ -3,7 +3,8 @@
     python -m experiments.slow_links.task_suite.few_bits
     python -m experiments.slow_links.task_suite.few_bits --tasks readme --formats 2:3 8:8 --num-seeds 5
 
-A format is HOSTS:BITS. Runs that are in runs/slow_links-task_suite/few_bits.csv are not repeated. It takes one core.
+A format is HOSTS:BITS, or HOSTS:BITS:SHARDS for hybrid sharding. Runs that are in
+runs/slow_links-task_suite/few_bits.csv are not repeated. It takes one core.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ _NUM_PIECES = 4
 """Every run computes a batch in these pieces, so that dropout and BatchNorm are the same for any number of hosts."""
 _EXACT, _RESHUFFLED = "1:32", "reshuffled"
 _TOLERANCE = 0.01
+_UNITS = "hosts", "bits", "shards"
 
 
 @cache
@@ -73,13 +75,19 @@ def _train(name: str, form: str, seed: int) -> tuple[Row, torch.Tensor]:
     """Returns the last loss with the bits per weight and step, and the change of the weights."""
     task = _TASKS[name]
     problem = task.problem()
-    num_hosts, bits = map(int, (_EXACT if form == _RESHUFFLED else form).split(":"))
+    num_hosts, bits, num_shards = map(int, f"{_EXACT if form == _RESHUFFLED else form}:1".split(":")[:3])
     torch.manual_seed(seed)
     model = problem.build_model().train()
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     first = nn.utils.parameters_to_vector(trained).detach()
     optimizer = task.optimizer(model)
     batches = list(_batches(task, seed + 100 * (form == _RESHUFFLED)))
+
+    def shards_of(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
+        """Divides a tensor by rows, as FSDP2 does. The format treats each shard as a matrix of its own."""
+        return tensor.chunk(num_shards) if num_shards > 1 else [tensor]
+
+    shards = [shard for parameter in trained for shard in shards_of(parameter.detach())]
 
     def own_gradients(step: int, host: int) -> dict[int, torch.Tensor | None]:
         batch = batches[step]
@@ -90,20 +98,22 @@ def _train(name: str, form: str, seed: int) -> tuple[Row, torch.Tensor]:
                 torch.manual_seed((seed * task.num_steps + step) * _NUM_PIECES + piece)
                 part = rows_of(batch, slice(bounds[piece], bounds[piece + 1]))
                 (problem.loss(model, part) * (num_hosts * part.num_samples / batch.num_samples)).backward()
-        return {index: parameter.grad for index, parameter in enumerate(trained)}
+        gradients = (torch.zeros_like(each) if each.grad is None else each.grad for each in trained)
+        return dict(enumerate(shard for gradient in gradients for shard in shards_of(gradient)))
 
     def on_host(communicator: Communicator) -> int:
         # The hosts' weights are equal, so they share one model.
         early = compression_of_width(max(bits, EARLY_BITS))
-        buckets = GradientBuckets(communicator, trained, early)
+        buckets = GradientBuckets(communicator, shards, early)
         for step in range(task.num_steps):
             if step == EARLY_ROUNDS:
                 buckets.set_compression(compression_of_width(bits))
             buckets.send(own_gradients(step, communicator.rank))
             means = buckets.wait()
             if communicator.rank == 0:
-                for index, parameter in enumerate(trained):
-                    parameter.grad = means[index]
+                ordered = (means[index] for index in range(len(shards)))
+                for parameter in trained:
+                    parameter.grad = torch.cat(list(islice(ordered, len(shards_of(parameter)))))
                 nn.utils.clip_grad_norm_(trained, 1.0)
                 for group in optimizer.param_groups:
                     group["lr"] = task.first_rate * _rate_factor(name, step)
@@ -166,7 +176,7 @@ def _table(rows: Sequence[Row]) -> str:
             lines.append(
                 [task.title, loss, f"{_apart_of_reshuffled(own):.2f}", *(_cell(own, form) for form in forms)]
             )
-    titles = ["{} hosts, {} bits".format(*form.split(":")) for form in forms]
+    titles = [", ".join(map(" ".join, zip(form.split(":"), _UNITS, strict=False))) for form in forms]
     return markdown_table(["Task", "Uncompressed loss", "Reshuffled", *titles], lines)
 
 

@@ -1,0 +1,1 @@
+"""FSDP2's hybrid sharding on two emulated hosts, under `run --ddp` and under torchrun."""
