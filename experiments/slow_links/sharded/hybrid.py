@@ -17,15 +17,14 @@ from experiments.harness.emulated_cluster import Emulated
 from experiments.harness.table_files import markdown_table, write_table
 
 HERE = Path(__file__).parent
-_FOUR_BITS = "--algorithm allreduce --setting compression=4bit:factored"
 _TORCHRUN_OPTIONS = "--nnodes 2 --master-addr node0 --nproc-per-node 2"
 _SLOW = "30mbit"
 _CASES = {
-    (_SLOW, "torchrun, in bfloat16"): (None, "bfloat16", 1, 4),
-    (_SLOW, "`run --ddp` in 4 bits"): (_FOUR_BITS, "float32", 3, 10),
-    (_SLOW, "`run --ddp`"): ("", "float32", 30, 10),
-    ("unlimited", "torchrun"): (None, "float32", 12, 16),
-    ("unlimited", "`run --ddp --trusted-network`"): ("--trusted-network", "float32", 12, 16),
+    (_SLOW, "`torchrun`, in bfloat16"): (None, "bfloat16", 1, 4),
+    (_SLOW, "`torchrun`"): (None, "float32", 1, 2),
+    (_SLOW, "`run --ddp`"): ("", "float32", 26, 8),
+    ("unlimited", "`torchrun`"): (None, "float32", 6, 12),
+    ("unlimited", "`run --ddp --trusted-network`"): ("--trusted-network", "float32", 6, 12),
 }
 """The options of `run`, or None for torchrun, and the job's arguments. The first case of a link is its reference."""
 
