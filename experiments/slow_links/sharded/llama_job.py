@@ -1,6 +1,7 @@
 """A program for torchrun that trains a small Llama with hybrid sharding, and prints the cost of its last steps.
 
 Its arguments are the dtype in which FSDP2 reduces, and the numbers of steps before and in the measurement.
+Two named pipes may follow. It then reads from the first before each step, and writes to the second after it.
 """
 
 import json
@@ -17,7 +18,11 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from transformers import LlamaConfig, LlamaForCausalLM
 
 
-def main(reduce_dtype: str, num_first_steps: int, num_timed_steps: int) -> None:
+def bytes_sent() -> int:
+    return int(psutil.net_io_counters(pernic=True)["eth0"].bytes_sent)
+
+
+def main(reduce_dtype: str, num_first_steps: int, num_timed_steps: int, pipes: list[int]) -> None:
     dist.init_process_group("gloo")
     shards = int(os.environ["LOCAL_WORLD_SIZE"])
     mesh = init_device_mesh(
@@ -36,17 +41,23 @@ def main(reduce_dtype: str, num_first_steps: int, num_timed_steps: int) -> None:
     seconds, sent = [], []
     for _ in range(num_first_steps + num_timed_steps):
         tokens = (torch.randint(1024, (4, 1), generator=generator) + 7 * torch.arange(64)) % 1024
-        began_at = time.perf_counter()
+        if pipes and dist.get_rank() == 0:
+            os.read(pipes[0], 1)
+        dist.barrier()
+        began_at, sent_before = time.perf_counter(), bytes_sent()
         optimizer.zero_grad()
         model(tokens, labels=tokens, use_cache=False).loss.backward()
         optimizer.step()
+        dist.barrier()
         seconds.append(time.perf_counter() - began_at)
-        sent.append(psutil.net_io_counters(pernic=True)["eth0"].bytes_sent)
+        sent.append(bytes_sent() - sent_before)
+        if pipes and dist.get_rank() == 0:
+            os.write(pipes[1], b".")
     weights = torch.cat([parameter.full_tensor().detach().flatten() for parameter in model.parameters()])
     if dist.get_rank() == 0:
         result = {
             "seconds": median(seconds[num_first_steps:]),
-            "bytes": (sent[-1] - sent[num_first_steps - 1]) / num_timed_steps / len(weights),
+            "bytes": median(sent[num_first_steps:]) / len(weights),
             "checksum": float(weights.double().sum()),
         }
         print("RESULT", json.dumps(result), flush=True)
@@ -54,4 +65,4 @@ def main(reduce_dtype: str, num_first_steps: int, num_timed_steps: int) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))
+    main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), [os.open(path, os.O_RDWR) for path in sys.argv[4:]])
