@@ -38,7 +38,4 @@ SPEC = AlgorithmSpec(
     summary="each worker steps along its estimate of the mean gradient, and averages both with its neighbours",
     implementation=f"{__name__}:GradientTracking",
     settings=GraphSettings,
-    # These figures hold for the default ring. A run reports those of its own graph.
-    payload_model_sizes=lambda settings, shapes: 4.0,
-    memory_model_sizes=lambda settings: 11.0,  # y, two gradients, the message, its buffer and two slots
 )

@@ -116,6 +116,7 @@ def test_gradient_tracking_resumes_only_on_the_same_graph(cwd: Path) -> None:
     ):
         finished = run(3, [*algorithm, *options.split()], cwd=cwd, launcher="horovodrun")
         assert finished.exit_code == 0, finished.output
+        assert "undirected, with 3 nodes, 2 edges and a spectral gap of 0.3333" in finished.output
     (cwd / "edges").write_text("0 1\n0 2\n")
     refused = run(3, [*algorithm, *"--run-dir parts --resume --epochs 3".split()], cwd=cwd)
     assert refused.exit_code == 2

@@ -114,7 +114,7 @@ def test_a_buffer_is_not_reused_until_its_message_is_sent(ranks):
             numbers = sorted(number for number, *_ in found)  # Messages may arrive in any order.
             assert numbers == list(range(round_number - 3, round_number + 1))
             assert all((payload == number).all() for number, _, _, payload in found)
-    assert mailbox._num_buffers <= 4
+    assert len(mailbox._buffers) <= 4
     mailbox.free()
 
 

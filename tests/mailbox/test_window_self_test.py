@@ -10,7 +10,7 @@ import pytest
 
 pytest.importorskip("mpi4py.MPI", exc_type=ImportError)
 
-from pushreduce.communication.interface.mailbox import MailboxError
+from pushreduce.communication.interface.mailbox import HEADER_BYTES, MailboxError
 from pushreduce.communication.mpi.rma import push_sum_window
 from pushreduce.communication.mpi.rma.checks import find_mailbox_problem, num_end_bytes
 from pushreduce.communication.mpi.rma.publisher import Publisher
@@ -95,7 +95,7 @@ class OnlyCounted(Wrong):
 
 class OneByteWrong(Wrong):
     def put_faulty(self, buffer, round_number, slots):
-        self._payload_of(buffer)[-1] ^= 1
+        buffer[HEADER_BYTES + self.num_payload_bytes - 1] ^= 1
         super().put_faulty(buffer, round_number, slots)
 
 
@@ -103,10 +103,10 @@ class Halved(Wrong):
     """The second half of the message does not arrive."""
 
     def begin_faulty(self, put):
-        parts = self._memory.parts
-        self._memory.parts = [slice(0, self.num_message_bytes // 128 * 64)]
+        parts = self._memory._parts
+        self._memory._parts = [slice(0, self.num_message_bytes // 128 * 64)]
         self.begin_correctly(put)
-        self._memory.parts = parts
+        self._memory._parts = parts
 
 
 class Displaced(Wrong):

@@ -216,8 +216,6 @@ def test_any_tensors_are_averaged_and_counted(ranks):
         algorithm = worker(Mixer, communicator, GraphSettings(graph="star"))
         train(algorithm, range(2))
         algorithm.finish()
-        with pytest.raises(ValueError, match="set its mixed_model_sizes to 2"):
-            algorithm.average_with_neighbours(torch.zeros(8))
         algorithm.close()
         return algorithm.tensors[0][2, 1].item(), algorithm.tensors[1].item(), algorithm.stats.bytes_sent
 
@@ -227,7 +225,7 @@ def test_any_tensors_are_averaged_and_counted(ranks):
     twice, once, sent = zip(*ranks.run(body), strict=True)
     np.testing.assert_allclose(twice, w @ w @ np.arange(n), rtol=1e-6)
     np.testing.assert_allclose(once, w @ np.arange(n) ** 2, rtol=1e-6)
-    assert sent == tuple(2 * 64 * degree for degree in [n - 1, *[1] * (n - 1)])  # 7 values and the canary
+    assert sent == tuple((7 + 6) * 8 * degree for degree in [n - 1, *[1] * (n - 1)])
 
 
 def test_gossip_without_push_sum_takes_all_rounds_and_has_a_true_consensus(ranks):

@@ -43,7 +43,7 @@ def test_ten_thousand_rounds(ranks):
                 settled_bytes = resident_bytes()
         algorithm.finish()
         grown = resident_bytes() / settled_bytes
-        num_buffers, weight = algorithm._push_sum._mailbox._num_buffers, algorithm.weight
+        num_buffers, weight = len(algorithm._push_sum._mailbox._buffers), algorithm.weight
         with algorithm.consensus():
             moved = least_squares.vector(model) - least_squares.vector(least_squares.model())
         algorithm.close()

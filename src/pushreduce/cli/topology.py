@@ -16,11 +16,17 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from pushreduce.cli.entry import clean_exit
+from pushreduce.communication.interface.mixing import (
+    consensus_errors,
+    describe,
+    second_singular_value,
+    spectral_gap,
+    usual_rounds,
+)
 from pushreduce.communication.interface.topology import build_topology
 from pushreduce.settings.command_line import Parser, add_options, with_values
 from pushreduce.settings.graphs import GRAPHS, EdgeList, named_or_read
 from pushreduce.settings.section import Section, check
-from pushreduce.simulation.mixing import consensus_errors, second_singular_value, spectral_gap
 
 MAX_SIZE = 4096  # For more ranks, a matrix takes gigabytes and a product takes minutes.
 
@@ -73,9 +79,7 @@ def main() -> None:
             seed=arguments.seed,
         )
 
-    if isinstance(graph, EdgeList):
-        kind = "a directed" if graph.is_directed else "an undirected"
-        print(f"{graph.name} holds {kind} graph of {size} nodes")
+    print(describe(graph, topology))
     log2_size = (size - 1).bit_length()
     num_rounds = arguments.rounds
     if num_rounds is None:
@@ -86,11 +90,11 @@ def main() -> None:
         shown = ", ".join(map(str, receivers[:3])) + (", ..." if len(receivers) > 3 else "")
         print(f"{number - 1 if number else 'start':>11}   {shown or '-':>14}   {distance:15.3e}")
 
-    first_round = topology.num_initial_rounds
-    num_factors = topology.period or max(log2_size, 1)
+    rounds = usual_rounds(topology)
+    first_round, num_factors = rounds.start, len(rounds)
     print(f"spectral gap: {spectral_gap(topology, first_round, num_factors):.4g}")
     if not topology.is_doubly_stochastic:
-        print("the weights are not doubly stochastic, so only SGP can use this graph")
+        print("the weights are not doubly stochastic, so only algorithms such as SGP can use this graph")
         return
     value = second_singular_value(topology, first_round, num_factors)
     kind = "one period" if topology.period else "log2 n rounds; the graph has no period"

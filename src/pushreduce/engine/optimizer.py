@@ -34,6 +34,7 @@ from pushreduce.engine import joining, process, trainers
 from pushreduce.engine.automatic_choice import AutomaticChoice, JoiningChoice, Takeover
 from pushreduce.engine.batches.script import ScriptBatches
 from pushreduce.engine.collectives.coordinator import coordinator_of
+from pushreduce.engine.gossip_facts import describe_graph_of
 from pushreduce.engine.guards.parameters import layout_of
 from pushreduce.engine.guards.worker import GuardedWorker, refuse_unsupported_sharding
 from pushreduce.engine.keywords import (
@@ -44,6 +45,7 @@ from pushreduce.engine.keywords import (
     settings_of,
 )
 from pushreduce.engine.membership.report import HostState
+from pushreduce.engine.notices import say_above_bars
 from pushreduce.engine.resuming import plain_optimizer
 from pushreduce.engine.resuming.part import STATE_KEY, StateKeeper, is_own, keeping_own, outline_of, split
 from pushreduce.engine.sharding import is_sharded
@@ -269,6 +271,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             if outlines[0]:
                 self.state_keeper.load(loaded if all(are_own) or ranks.rank == 0 else outlines[0])
         self._register(has_loaded_part=bool(outlines[0]))
+        if "graph" in settings and ranks.rank == 0 and (line := describe_graph_of(self.algorithm)):
+            say_above_bars(f"pushreduce: {line}")
         coordinator.stopwatch.add("set_up", coordinator.stopwatch.unbooked_time() - began_at)
 
     def _register(self, *, has_loaded_part: bool) -> None:

@@ -6,9 +6,9 @@ import codecs
 import io
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TextIO
+from typing import IO, Any, TextIO
 
 UNDECODABLE = "\udcff"
 """The character that `decoded` puts in place of invalid bytes. It is a lone surrogate, so no valid text has it."""
@@ -79,16 +79,19 @@ def not_text_error(name: str, line_number: int) -> ValueError:
     return ValueError(f"{name}, line {line_number}, is not UTF-8 text: convert the file to UTF-8{excel}")
 
 
-def read_small_text(path: Path | str, *, max_bytes: int) -> str:
+def read_small_text(path: Path | str, *, max_bytes: int, opener: Callable[..., IO[Any]] = open) -> str:
     """Returns the text of a file that a user wrote, without a byte-order mark and with "\\n" as the line ending.
 
     It reads at most one byte more than `max_bytes`, so it also answers at once for a huge file or an endless pipe.
+
+    Args:
+        opener: Opens the file, as `gzip.open` does.
 
     Raises:
         OSError: if the file cannot be read.
         ValueError: if the file is too large or is not text. The one-line message starts with the path.
     """
-    with open(path, "rb") as file:
+    with opener(path, "rb") as file:
         content = file.read(max_bytes + 1)
     if len(content) > max_bytes:
         raise ValueError(

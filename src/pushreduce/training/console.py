@@ -20,9 +20,8 @@ from tqdm import tqdm
 from pushreduce import algorithms
 from pushreduce.algorithms.auto.candidates import too_many_workers
 from pushreduce.algorithms.base.algorithm import Algorithm
-from pushreduce.algorithms.families.gossip import Gossip
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.engine.host_worker import HostWorker
+from pushreduce.engine.gossip_facts import describe_graph_of, gossip_of
 from pushreduce.engine.join_facts import memory_model_sizes
 from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.section import leaves, option
@@ -130,11 +129,13 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
         for default in options_by_default(settings, run.algorithm.progress.size):
             logger.info("the default for this number of workers and this optimizer is %s", default)
         megabytes = num_parameters * run.algorithm.parameters.payload_dtype.itemsize / 1e6
-        logger.info(
-            "each worker sends %.3g MB per exchange and needs %.3g MB beyond the model, gradients and optimizer state",
-            payload * megabytes,
-            memory * megabytes,
-        )
+        if graph := describe_graph_of(run.algorithm):
+            logger.info("%s", graph)
+        costs = [f"sends {payload * megabytes:.3g} MB per exchange"] if payload is not None else []
+        if memory is not None:
+            costs.append(f"needs {memory * megabytes:.3g} MB beyond the model, gradients and optimizer state")
+        if costs:
+            logger.info("each worker %s", " and ".join(costs))
     if (decay := settings.optimizer.ema_decay) is not None:
         samples = settings.optimizer.reference_batch_size / (1 - decay)
         logger.info(
@@ -214,21 +215,20 @@ def options_by_default(settings: Settings, num_workers: int) -> list[str]:
     return [f"{option(name)} {value}" for name, value in leaves(for_all) if value != getattr(for_one, name)]
 
 
-def model_sizes(settings: Settings, algorithm: Algorithm) -> tuple[float, float]:
+def model_sizes(settings: Settings, algorithm: Algorithm) -> tuple[float | None, float | None]:
     """Returns the size of a worker's message and the worker's extra memory, both as multiples of the model's size.
 
-    The extra memory excludes the model, the gradients and the optimizer state. The algorithm's spec declares both,
+    The extra memory excludes the model, the gradients and the optimizer state. The algorithm's spec may declare both,
     unless they depend on the graph.
     """
     spec = algorithms.spec(settings.algorithm)
     own = settings.for_workers(algorithm.progress.size).of_algorithm
     shapes = [parameter.shape for parameter in algorithm.parameters.parameters]
     has_average = settings.optimizer.ema_decay is not None
-    worker = algorithm.inner if isinstance(algorithm, HostWorker) else algorithm
-    if isinstance(worker, Gossip) and (sizes := worker.model_sizes) is not None:
+    if (gossip := gossip_of(algorithm)) and (sizes := gossip.model_sizes) is not None:
         return sizes[0], sizes[1] + has_average
     memory = spec.memory_model_sizes(own) if settings.join is None else memory_model_sizes(own.num_fragments)
-    return spec.payload_model_sizes(own, shapes), memory + has_average
+    return spec.payload_model_sizes(own, shapes), None if memory is None else memory + has_average
 
 
 def emulated_host_notes(settings: Settings, by_rank: list[dict[str, Any]]) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import numpy as np
 import pytest
 
 from pushreduce.cli import topology as command
+from pushreduce.communication.interface.mixing import describe
 from pushreduce.communication.interface.topology import build_topology
 from pushreduce.settings.graphs import GRAPHS, named_or_read
 from pushreduce.settings.section import SettingsError
@@ -50,6 +52,67 @@ def test_given_weights_are_the_mixing_matrix(write, has_loops):
     np.testing.assert_allclose(matrix_of(), WEIGHTED)
 
 
+CHAINS = {
+    "spreadsheet": "\ufeff0,1\r\n1,2\r\n,\r\n",
+    "quoted": '"Node 1","Node 2"\n"0","1"\n"1","2"\n',
+    "with tabs": "Node 1\tNode 2\n0\t1\n1\t2\n",
+    "pandas": ",source,target,weight\n0,0,1,1.0\n1,1,2,1.0\n",
+    "pandas without names": ",0,1\n0,0,1\n1,1,2\n",
+    "pandas with spaces": " source target\n0 0 1\n1 1 2\n",
+    "pandas with tabs": "\tsource\ttarget\n0\t0\t1\n1\t1\t2\n",
+    "other columns": "bandwidth,target,source\n100,1,0\n10,2,1\n",
+    "numpy": "0.000000000000000000e+00 1.000000000000000000e+00\n1.0e+00 2.0e+00\n",
+    "networkx with commas": "0,1,{'weight': 1.0, 'colour': 'red'}\n1,2,{'weight': 1}\n",
+    "both directions": "3\n0 1\n1 0\n1 2\n2 1\n",
+    "from 1": "1 2\n2 3\n",
+    "igraph with names": "node9 node10 1.0\nnode9 node2 1.0\n",
+    "names with a header": "from,to\nBerlin,New York\nNew York,Paris\n",
+    "snap": "# Undirected graph: g.txt\n# Nodes: 3 Edges: 2\n# FromNodeId\tToNodeId\n30\t1412\n1412\t3352\n",
+}
+
+
+@pytest.mark.parametrize("text", CHAINS.values(), ids=CHAINS)
+def test_files_as_people_save_them_give_one_graph(text):
+    np.testing.assert_allclose(matrix_of(text), CHAIN)
+
+
+@pytest.mark.parametrize("text", ["sep=;\nvon;nach;Weight\n0;1;0,25\n1;2;0,5\n", "0\t1\t0,25\n1\t2\t0,5\n"])
+def test_weights_may_have_decimal_commas(text):
+    np.testing.assert_allclose(matrix_of(text), WEIGHTED)
+
+
+@pytest.mark.parametrize("name", ["edges.gz", "edges.bz2"])
+def test_a_compressed_file_is_read_whole_or_refused(name):
+    nx.write_edgelist(nx.path_graph(3), name)
+    np.testing.assert_allclose(build_topology(named_or_read(name), 3).mixing_matrix(0), CHAIN)
+    Path(name).write_bytes(Path(name).read_bytes()[:-5])
+    with pytest.raises(SettingsError, match="cannot be unpacked"):
+        named_or_read(name)
+
+
+@pytest.mark.parametrize(
+    ("text", "line"),
+    [
+        ("0 1\n1 2\n", "undirected, with 3 nodes, 2 edges and a spectral gap of 0.3333$"),
+        ("0 1\n1 2\n2 0\n", "is undirected, .* 3 edges .* could also hold a directed graph"),
+        (
+            "# Directed graph (each pair is saved once): g\n0\t1\n1\t2\n2\t0\n",
+            "is directed, .* 3 edges .* of 0.5$",
+        ),
+        (
+            "Source,Target,Type,Id\n0,1,Directed,0\n1,2,Directed,1\n2,0,Directed,2\n",
+            "is directed, .* ignored: Id$",
+        ),
+        ("0 1 0.1\n1 0 0.3\n", "is directed, with 2 nodes, 2 edges"),
+        ("5 7\n", "Workers 0 to 1 are the nodes 5 and 7$"),
+    ],
+)
+def test_a_line_says_how_the_file_was_read(text, line):
+    Path("edges").write_text(text)
+    graph = named_or_read("edges")
+    assert re.search(line, describe(graph, build_topology(graph, graph.size)))
+
+
 def test_a_directed_edge_leads_from_the_first_node_to_the_second():
     equal = [[1 / 3, 0, 0.5], [1 / 3, 0.5, 0], [1 / 3, 0.5, 0.5]]
     np.testing.assert_allclose(matrix_of("# directed\n0 1\n0 2\n1 2\n2 0\n"), equal)
@@ -77,15 +140,19 @@ def test_the_named_graphs_are_those_of_networkx(name, graph):
         ("# nothing\n", "has no edges"),
         ("0 1\n2 3\n", "not connected, because no path leads from node 0 to node 2"),
         ("# directed\n0 1\n1 2\n2 1\n", "no path leads from node 1 to node 0"),
-        ("1 2\n2 3\n", "no edge of node 0"),
-        ("0 999999999\n", "no edge of node 1"),
-        ("0 1\n1 0\n", "line 2: the edge 1 0 is listed twice.*# directed"),
+        ("0 1\n1 0\n1 2\n", "0 1 in both directions, but 1 2 in only one.*# undirected"),
+        ("# undirected\n0 1 0.1\n1 0 0.2\n", "another weight in each direction"),
+        ("0 1 0.1\n0 1 0.2\n", "line 2: the edge 0 1 has had another weight"),
+        ("# directed\n# undirected\n0 1\n", "both directed and undirected"),
         ("# directed: no\n0 1\n", "line 1: write only `# directed`"),
         ("(0, 0) (0, 1) {}\n", "line 1: .* is no edge.*convert_node_labels_to_integers"),
-        ("0,1\n", "is no edge"),
         ("0 1 2 3\n", "is no edge"),
-        ("0 1 0,5\n", "'0,5' is no number"),
-        ("0 1 {'weight': 1}\n", "the weight is 1.*data=False"),
+        ("0,1,0\n1,0,1\n0,1,0\n", "line 1: the weight is 0"),
+        ("0 1\n1 z\n", "line 2: 'z' is no number, unlike other nodes"),
+        ("0 1\n1 2.5\n", "line 2: '2.5' is no node"),
+        ("4\n0 1\n1 2\n", "begins with the number 4, but its edges have 3 nodes"),
+        ("0 1 half\n", "'half' is no number"),
+        ("0 1 {'weight': 1}\n1 2 {'weight': 3}\n", "the weight is 1.*data=False"),
         ("0 1 nan\n", "the weight is nan"),
         ("0 1 0.5\n1 2\n", "no weight for the edge 1 2"),
         ("0 1 0.5\n1 2 0.5\n", "from node 1 sum to 1, but a worker must keep a share"),

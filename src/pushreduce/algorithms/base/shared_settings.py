@@ -29,7 +29,7 @@ class GraphSettings(SharedSection):
     """The communication graph, for algorithms that gossip."""
 
     graph: str | None = field(default=None, kw_only=True)
-    """A file with an edge list, as networkx writes it, or a name. undirected-ring, chain, star, torus and complete are
+    """A file with an edge list, which may be a CSV, or a name. undirected-ring, chain, star, torus and complete are
     undirected, and ring is directed. exponential, n-peer-exponential, alternating-exponential, bipartite-exponential
     and random change from round to round. The default is exponential for SGP, and otherwise undirected-ring.
     """

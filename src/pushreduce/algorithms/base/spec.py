@@ -35,7 +35,7 @@ class AlgorithmSpec:
     """The description of one algorithm. Its parts are "module:name" strings, imported lazily to keep `--help` fast.
 
     Only the manual's tables use `payload_description`, `traffic_model_sizes`, `exact`, `straggler` and `choose_when`.
-    A run of several workers on a graph reports the payload and the memory of that graph, and not those given here.
+    A plug-in needs only `name`, `title`, `summary` and `implementation`.
     """
 
     name: str
@@ -50,10 +50,16 @@ class AlgorithmSpec:
     traffic_model_sizes: float | None = None
     """The mean outgoing traffic per host and step, in model sizes, for many single-worker hosts and default settings.
     """
-    payload_model_sizes: Callable[[Any, Sequence[Sequence[int]]], float]
-    """Returns the size of a worker's payload, in model sizes, given the settings and the parameters' shapes."""
-    memory_model_sizes: Callable[[Any], float]
-    """Returns the memory needed besides the model, gradients and optimizer, in model sizes, given the settings."""
+    payload_model_sizes: Callable[[Any, Sequence[Sequence[int]]], float | None] = lambda *_: None
+    """Returns the size of a worker's payload, in model sizes, given the settings and the parameters' shapes.
+
+    A run on a graph does not use it. It reports what the workers send on that graph.
+    """
+    memory_model_sizes: Callable[[Any], float | None] = lambda _: None
+    """Returns the memory needed besides the model, gradients and optimizer, in model sizes, given the settings.
+
+    A run on a graph does not use this either.
+    """
     exact: str = ""
     """A description of the invariant that holds up to rounding, whatever the timing, with default settings."""
     straggler: str = ""

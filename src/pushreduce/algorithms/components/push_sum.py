@@ -43,7 +43,6 @@ class PushSum:
         counters: the control counters. A waiting rank keeps exchanging them, because others may wait for them.
         on_apply: called with every message that has been added.
         late_reads: see `StagedMailbox`.
-        length: the length of x without the canary, if x is to hold other values than the parameters.
     """
 
     def __init__(
@@ -57,7 +56,6 @@ class PushSum:
         counters: RoundCounters,
         on_apply: Callable[[Message], None],
         late_reads: LateReads,
-        length: int | None,
     ) -> None:
         self._parameters = parameters = owner.parameters
         self._communicator = communicator = owner.communicator
@@ -67,7 +65,7 @@ class PushSum:
         self._counters = counters
         self._stats = owner.stats
         self._on_apply = on_apply
-        self.x = parameters.new_payload(1 if length is None else 1 + length - parameters.num_elements)
+        self.x = parameters.new_payload(1)
         self.weight = 1.0  # w
         self.begin()
         self._wire = Wire(wire_dtype, self.x)

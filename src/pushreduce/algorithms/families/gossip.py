@@ -10,6 +10,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from statistics import fmean
 from typing import Any
 
@@ -19,6 +20,7 @@ from pushreduce.algorithms.components.push_sum import PushSum
 from pushreduce.algorithms.components.round_counters import LooselyCoupled
 from pushreduce.communication.interface.agreement import AgreedError, build_on_all
 from pushreduce.communication.interface.mailbox import Message
+from pushreduce.communication.interface.mixing import describe
 from pushreduce.communication.interface.topology import Topology, build_topology
 from pushreduce.settings.graphs import GRAPHS, EdgeList
 
@@ -26,8 +28,10 @@ from pushreduce.settings.graphs import GRAPHS, EdgeList
 class Gossip(LooselyCoupled):
     """One worker of a gossip algorithm. The arguments are those of `Algorithm`."""
 
-    model_sizes: tuple[float, float] | None = None
-    """The mean payload of a worker in a round and its extra memory on this graph, in place of the spec's figures."""
+    model_sizes: tuple[float | None, float] | None = None
+    """The mean payload of a worker in a round, if that is known yet, and its extra memory on this graph."""
+    describe_graph: Callable[[], str] | None = None
+    """Returns a line about the graph, if the algorithm has one. It may take a second."""
     _round = -1
     """k, the last round that has been started."""
     _push_sum: PushSum | None = None
@@ -55,7 +59,9 @@ class Gossip(LooselyCoupled):
                 raise AgreedError(
                     f"the graph in {settings.graph} differs between the hosts: copy one file to all"
                 )
-        return build_topology(graph, self.communicator.size, seed=seed, **settings.peer_options)
+        topology = build_topology(graph, self.communicator.size, seed=seed, **settings.peer_options)
+        self.describe_graph = partial(describe, graph, topology)
+        return topology
 
     def _open_push_sum(
         self,
@@ -65,7 +71,6 @@ class Gossip(LooselyCoupled):
         wire_dtype: str = "full",
         biased: bool = False,
         on_apply: Callable[[Message], None] = lambda _: None,
-        length: int | None = None,
         num_other_vectors: int = 0,
     ) -> PushSum:
         """Returns a new `PushSum` that reports to this worker's counters and statistics. It is collective.
@@ -73,12 +78,11 @@ class Gossip(LooselyCoupled):
         Args:
             num_other_vectors: the number of further vectors of the model's size that the algorithm keeps.
         """
-        x_size = 1.0 if length is None else length / self.parameters.num_elements
-        message_size = x_size if wire_dtype == "full" else x_size / 2
+        message_size = 1.0 if wire_dtype == "full" else 0.5
         usual_round = topology.num_initial_rounds
         degree = fmean(len(topology.out_neighbours(rank, usual_round)) for rank in range(topology.size))
         num_buffers = (topology.max_in_degree + 1) * num_slot_rounds
-        self.model_sizes = degree * message_size, num_other_vectors + x_size + num_buffers * message_size
+        self.model_sizes = degree * message_size, num_other_vectors + 1 + num_buffers * message_size
         return PushSum(
             self,
             topology,
@@ -88,7 +92,6 @@ class Gossip(LooselyCoupled):
             counters=self._counters,
             on_apply=on_apply,
             late_reads=self._late_reads,
-            length=length,
         )
 
     def _complete_round_in_flight(self) -> Waits[None]:

@@ -15,13 +15,15 @@ sender's place p in the receiver's list of in-neighbours. Each slot goes through
 
 The grant goes to the next sender, which is usually a different rank, so an acknowledgement to the previous sender
 would not work. A slot skips the rounds in which its place has no sender.
+
+`receive` takes steps 3 and 4 together. `neighbour_links.py` uses `take` and `grant` instead, to leave out rounds.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -35,7 +37,9 @@ ALIGNMENT_BYTES = 64
 HEADER_BYTES = 64
 TRAILER_BYTES = 64
 _MAGIC = 0x5055534852454455  # marks both ends of a message, together with its round
-_HEADER = np.dtype([("magic", "<i8"), ("round", "<i8"), ("source", "<i8"), ("weight", "<f8")])
+_HEADER = np.dtype(
+    [("magic", "<i8"), ("round", "<i8"), ("source", "<i8"), ("weight", "<f8"), ("num_bytes", "<i8")]
+)
 
 
 def num_message_bytes(num_payload_bytes: int) -> int:
@@ -62,7 +66,7 @@ class Message(NamedTuple):
     source: int
     weight: float
     payload: Bytes
-    """A view [num_payload_bytes] of the slot. It is valid only until the callback that receives it returns."""
+    """A view of the slot. It is valid only until the callback that receives it returns."""
 
 
 Apply = Callable[[Message], None]
@@ -80,7 +84,7 @@ class Mailbox(ABC):
     Args:
         rank: this rank.
         topology: the communication graph, which is the same on all ranks.
-        num_payload_bytes: the payload size of every message.
+        num_payload_bytes: the size of the longest payload.
         num_slot_rounds: the number of rounds after which a slot is reused. With fewer, a fast sender blocks sooner.
         wait_until: the communicator's `wait_until`.
     """
@@ -110,8 +114,11 @@ class Mailbox(ABC):
         self._own_round = -1
         self._outgoing: Bytes | None = None
         self._outgoing_to: tuple[int, tuple[int, ...]] = -1, ()
-        self._num_buffers = 0
-        self._free_buffers: deque[Bytes] = deque()  # A subclass appends each send buffer that has been sent.
+        self._num_outgoing_bytes = 0
+        self._max_buffers = num_slot_rounds
+        self._buffers: dict[int, Bytes] = {}
+        """The send buffers by their addresses, which are also those of their messages."""
+        self._free_buffers: deque[Bytes] = deque()  # A subclass appends each message that has been sent.
         self._open = True
         self.before_free: Callable[[], object] = lambda: None
         """Stops another thread that uses this mailbox. A backend also frees the mailbox when it shuts down."""
@@ -129,9 +136,14 @@ class Mailbox(ABC):
         """
         return self._wait_until(lambda: self.is_granted(round_number, to), patience_seconds)
 
-    def outgoing(self, round_number: int, to: Sequence[int]) -> Bytes:
-        """Returns the buffer [num_payload_bytes] for the payload of the next `send`, which must have the same
-        arguments.
+    def allow_send_buffers(self, count: int) -> None:
+        """Lets that many messages of one round be in flight at once, instead of one."""
+        self._max_buffers = max(self._max_buffers, count * self.num_slot_rounds)
+
+    def outgoing(self, round_number: int, to: Sequence[int], *, num_bytes: int | None = None) -> Bytes:
+        """Returns the buffer for the payload of the next `send`, which must have the same round and ranks.
+
+        Only `num_bytes` travel, which are `num_payload_bytes` by default.
 
         The receivers' slots must be reserved. The buffer may be one of those slots, so do not touch it after `send` or
         `free`. Otherwise it is a send buffer, and the call waits until one is free.
@@ -141,7 +153,9 @@ class Mailbox(ABC):
             self._outgoing = self._take_buffer(self._slots_of(round_number, to))
             self._outgoing_to = round_number, tuple(to)
         assert self._outgoing_to == (round_number, tuple(to)), "send the previous outgoing() buffer first"
-        return self._payload_of(self._outgoing)
+        self._num_outgoing_bytes = self.num_payload_bytes if num_bytes is None else num_bytes
+        assert self._num_outgoing_bytes <= self.num_payload_bytes
+        return self._outgoing[HEADER_BYTES:][: self._num_outgoing_bytes]
 
     def send(self, round_number: int, to: Sequence[int], weight: float) -> None:
         """Starts sending the `outgoing` buffer to ranks whose slots are reserved. It does not block."""
@@ -150,11 +164,11 @@ class Mailbox(ABC):
         assert self._outgoing_to == (round_number, tuple(to)), (
             "the outgoing() buffer is for another round or other ranks"
         )
-        buffer = self._outgoing
+        buffer = self._outgoing[: num_message_bytes(self._num_outgoing_bytes)]
         self._outgoing = None
-        self._header_of(buffer)[0] = (_MAGIC, round_number, self.rank, weight)
+        self._header_of(buffer)[0] = (_MAGIC, round_number, self.rank, weight, self._num_outgoing_bytes)
         self._trailer_of(buffer)[0] = _MAGIC ^ round_number
-        self.count_bytes(len(to) * self.num_message_bytes)
+        self.count_bytes(len(to) * len(buffer))
         self._put(buffer, round_number, self._slots_of(round_number, to))
 
     def skip(self, round_number: int, to: int) -> None:
@@ -179,11 +193,12 @@ class Mailbox(ABC):
     def _take_buffer(self, slots: list[tuple[int, tuple[int, int]]]) -> Bytes:
         """Waits for a buffer that no transfer is reading, and returns it as uint8 [num_message_bytes]."""
         if not self._free_buffers:
-            if self._num_buffers < self.num_slot_rounds:
-                self._num_buffers += 1
-                return aligned(self.num_message_bytes)
+            if len(self._buffers) < self._max_buffers:
+                buffer = aligned(self.num_message_bytes)
+                self._buffers[buffer.ctypes.data] = buffer
+                return buffer
             self._wait_for_transfers(lambda: bool(self._free_buffers))
-        return self._free_buffers.popleft()
+        return self._buffers[self._free_buffers.popleft().ctypes.data]
 
     def _wait_for_transfers(self, predicate: Callable[[], bool]) -> None:
         self._wait_until(predicate, float("inf"))
@@ -209,6 +224,26 @@ class Mailbox(ABC):
                     if arrived[s, p] > 0:
                         apply(self._checked_message(round_number, senders[p], self._slot_memory(s, p)))
                 self._advance(round_number, s, p)
+
+    def take(self, own_round: int) -> Iterator[Message]:
+        """Yields the messages that have arrived from rounds up to `own_round`. Each is valid until its slot's `grant`.
+
+        It raises the errors of `receive`, with which it cannot be mixed. Senders must not skip.
+        """
+        self._check_open()
+        self._own_round = own_round
+        has_arrived = (self._expected <= own_round) & (self._read_arrived() == self._expected + 1)
+        for s, p in np.argwhere(has_arrived).tolist():
+            round_number = int(self._expected[s, p])
+            self._expected[s, p] += 1
+            sender = self.topology.in_neighbours(self.rank, round_number)[p]
+            yield self._checked_message(round_number, sender, self._slot_memory(s, p))
+
+    def grant(self, round_number: int, sender: int) -> None:
+        """Lets a rank send its message of a round. Its earlier messages, and the slot's, must have been taken."""
+        s, p = self._slot(round_number, sender, self.rank)
+        self._expected[s, p] = round_number
+        self._grant(round_number, sender, s)
 
     def has_news(self) -> bool:
         """Returns whether `receive` would find a message in the current round. It reads only local memory."""
@@ -246,6 +281,7 @@ class Mailbox(ABC):
             self.before_free()
             self._open = False
             self._free()
+            self._buffers.clear()
             self._free_buffers.clear()  # Release them even if this object stays referenced.
 
     def _check_open(self) -> None:
@@ -276,21 +312,19 @@ class Mailbox(ABC):
 
     def _checked_message(self, round_number: int, source: int, memory: Bytes) -> Message:
         header = self._header_of(memory)[0]
-        trailer = int(self._trailer_of(memory)[0])
+        num_bytes = min(max(int(header["num_bytes"]), 0), self.num_payload_bytes)
+        trailer = int(self._trailer_of(memory[: num_message_bytes(num_bytes)])[0])
         found = (int(header["magic"]), int(header["round"]), int(header["source"]), trailer)
         if found != (_MAGIC, round_number, source, _MAGIC ^ round_number):
             raise MailboxError(
                 f"rank {self.rank} expected the message of round {round_number} from rank {source}, but its slot holds "
                 f"(marker, round, source, end marker) {found}: a message was lost, torn or overwritten"
             )
-        return Message(round_number, source, float(header["weight"]), self._payload_of(memory))
+        return Message(round_number, source, float(header["weight"]), memory[HEADER_BYTES:][:num_bytes])
 
     @staticmethod
     def _header_of(message: Bytes) -> NDArray:
         return message[: _HEADER.itemsize].view(_HEADER)
-
-    def _payload_of(self, message: Bytes) -> Bytes:
-        return message[HEADER_BYTES : HEADER_BYTES + self.num_payload_bytes]
 
     @staticmethod
     def _trailer_of(message: Bytes) -> NDArray[np.int64]:
@@ -306,7 +340,8 @@ class Mailbox(ABC):
     def _put(self, buffer: Bytes, round_number: int, slots: list[tuple[int, tuple[int, int]]]) -> None:
         """Starts writing `buffer` into the slots [(receiver, (s, p))], and then sets arrived[s, p] to round + 1.
 
-        A receiver must see the whole message before it sees the counter. The buffer is in use until it has been sent.
+        The buffer may be shorter than a slot, and is in use until it has been sent. A receiver must see the whole
+        message before it sees the counter.
         """
 
     @abstractmethod

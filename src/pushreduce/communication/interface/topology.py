@@ -2,7 +2,7 @@
 
 This is pure arithmetic, shared by the algorithms, the mailbox and the oracles. The rounds of sending are counted
 from 0 on all ranks. Steps in which an algorithm all-reduces gradients and pushes nothing are not counted.
-`simulation/mixing.py` measures how fast a graph mixes.
+`mixing.py` measures how fast a graph mixes.
 """
 
 from __future__ import annotations
@@ -55,6 +55,14 @@ class Topology(ABC):
     def relative_share(self, sender: int, receiver: int) -> float:
         """Returns the share that travels along an edge, as a fraction of the sender's `largest_share`."""
         return 1.0
+
+    def weight(self, sender: int, receiver: int, round_number: int) -> float:
+        """Returns the entry of `mixing_matrix` for an edge, or the share that a rank keeps if it is both ends."""
+        if sender != receiver:
+            return self.largest_share(sender, round_number) * self.relative_share(sender, receiver)
+        return 1 - sum(
+            self.weight(sender, to, round_number) for to in self.out_neighbours(sender, round_number)
+        )
 
     def mixing_matrix(self, round_number: int) -> NDArray[np.float64]:
         """Returns the round's column-stochastic matrix P, as float64 [size, size]. Without delays, x <- P x.

@@ -11,7 +11,7 @@ guarantees for accumulates from one rank to one location.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
 import numpy as np
@@ -78,12 +78,12 @@ class SimulatedMailbox(Mailbox):
         in_flight = {to for to, _ in slots}
         for to, slot in slots:
             self._claim(round_number, to, slot)
-            memory = self._mailboxes[to]._slot_memory(*slot)
-            seen_early = self._exchange.scheduler.random.randrange(self.num_message_bytes + 1)
+            memory = self._mailboxes[to]._slot_memory(*slot)[: len(buffer)]
+            seen_early = self._exchange.scheduler.random.randrange(len(buffer) + 1)
             memory[:seen_early] = buffer[:seen_early]
             memory[seen_early:] = _GARBAGE
             land = partial(self._land, buffer, snapshot, in_flight, round_number, to, slot)
-            self._exchange.put(self.rank, to, self.num_message_bytes, land)
+            self._exchange.put(self.rank, to, len(buffer), land)
         if not slots:
             self._free_buffers.append(buffer)
 
@@ -100,7 +100,7 @@ class SimulatedMailbox(Mailbox):
             raise AssertionError(
                 f"rank {self.rank} changed its message of round {round_number} to rank {to} while it was in flight"
             )
-        self._mailboxes[to]._slot_memory(*slot)[:] = buffer
+        self._mailboxes[to]._slot_memory(*slot)[: len(buffer)] = buffer
         self._publish(round_number + 1, to, slot)
         in_flight.remove(to)
         if not in_flight:
@@ -144,6 +144,10 @@ class SimulatedMailbox(Mailbox):
     def receive(self, own_round: int, apply: Apply) -> None:
         self._counters_changed = False
         super().receive(own_round, apply)
+
+    def take(self, own_round: int) -> Iterator[Message]:
+        self._counters_changed = False
+        return super().take(own_round)
 
     def has_news(self) -> bool:
         # This is called for every waiting rank after every event. With 256 ranks, the flag saves 4/5 of the run time.

@@ -137,7 +137,7 @@ class Publisher:
         assert not self._puts, "a message is still in flight"
 
     def _begin(self, put: Put) -> None:
-        put.parts = deque(self._memory.parts)
+        put.parts = deque(self._memory.parts_of(put.buffer))
         self._advance(put)
 
     def _advance(self, put: Put) -> bool:

@@ -135,12 +135,16 @@ class WindowMemory:
     def _set_ranges(self, ranges: list[slice]) -> None:
         least = -(-self._num_message_bytes // (_MAX_PARTS * ALIGNMENT_BYTES)) * ALIGNMENT_BYTES
         step = max(_MIN_PART_BYTES, least)
-        self.parts = [
+        self._parts = [
             slice(start, min(start + step, span.stop))
             for span in ranges
             for start in range(span.start, span.stop, step)
         ]
-        """The ranges of a message that are sent, each by a separate put."""
+
+    def parts_of(self, message: Bytes) -> list[slice]:
+        """Returns the ranges of a message that are sent, each by a separate put."""
+        end = len(message)
+        return [slice(part.start, min(part.stop, end)) for part in self._parts if part.start < end]
 
     def begin_put(self, message: Bytes, part: slice, to: int, slot: tuple[int, int]) -> MPI.Request:
         """Starts putting a part of `message` into a slot on `to`. The request completes locally, not at the target."""
@@ -159,7 +163,7 @@ class WindowMemory:
 
     def copy(self, message: Bytes, to: int, slot: tuple[int, int]) -> None:
         """Copies `message`, or only its ends, into a slot of `to` in shared memory."""
-        for part in self.parts:
+        for part in self.parts_of(message):
             self._memory_of[to][slot][part] = message[part]
 
     def set_counter(self, to: int, index: int, value: int) -> None:

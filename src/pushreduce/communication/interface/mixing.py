@@ -1,7 +1,7 @@
 """Measures of how fast a topology mixes, without delays or gradients, computed from its matrices in float64.
 
-The mixing matrices come from `communication/interface/topology.py`. The cost is cubic in the number of ranks, about 0.1
-s per round for 1024 ranks.
+The mixing matrices come from `topology.py`. The cost is cubic in the number of ranks, about 0.1 s per round for 1024
+ranks.
 """
 
 from __future__ import annotations
@@ -10,6 +10,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pushreduce.communication.interface.topology import Topology
+from pushreduce.settings.error_text import listed
+from pushreduce.settings.graphs import EdgeList
+
+_MAX_SIZE_FOR_GAP = 512
+"""The size up to which a run computes the spectral gap before it starts."""
 
 
 def consensus_errors(topology: Topology, num_rounds: int) -> list[float]:
@@ -52,3 +57,28 @@ def spectral_gap(topology: Topology, first_round: int, num_rounds: int) -> float
     moduli = np.sort(np.abs(np.linalg.eigvals(product_of_rounds(topology, first_round, num_rounds))))
     # The root would make a rounding error look like a real eigenvalue.
     return float(1 - round(max(moduli[:-1], default=0.0), 13) ** (1 / num_rounds))
+
+
+def usual_rounds(topology: Topology) -> range:
+    """Returns one period of the graph's rounds, or log2 of its size if it has no period."""
+    first = topology.num_initial_rounds
+    return range(first, first + (topology.period or max((topology.size - 1).bit_length(), 1)))
+
+
+def describe(graph: str | EdgeList, topology: Topology) -> str:
+    """Returns a line with a graph's direction, edges and spectral gap, and with the way in which its file was read."""
+    rounds = usual_rounds(topology)
+    ranks = range(topology.size)
+    edges = {(rank, to) for rank in ranks for to in topology.out_neighbours(rank, rounds.start)}
+    if isinstance(graph, EdgeList):
+        name, is_directed, remarks = graph.name, graph.is_directed, graph.remarks
+    else:
+        name, is_directed, remarks = graph, any((to, rank) not in edges for rank, to in edges), ()
+    count = len(edges) if is_directed else len(edges) // 2
+    facts = [f"{topology.size} nodes", f"{count} edge{'s' * (count != 1)}"]
+    if topology.period != 1:
+        facts[1] += " that change with the round" if count != 1 else " that changes with the round"
+    if topology.size <= _MAX_SIZE_FOR_GAP:
+        facts.append(f"a spectral gap of {spectral_gap(topology, rounds.start, len(rounds)):.4g}")
+    direction = "directed" if is_directed else "undirected"
+    return ". ".join([f"the graph {name} is {direction}, with {listed(facts, 'and')}", *remarks])
