@@ -372,20 +372,24 @@ def fsdp_state_has(method: str) -> bool:
     return hasattr(import_module("torch.distributed.fsdp._fully_shard._fsdp_state").FSDPState, method)
 
 
+def fsdp_states_of_root(state: Any) -> Sequence[Any]:
+    """Returns the states of all sharded modules of a model, given that of its root, and otherwise none."""
+    return state._state_ctx.all_states if state._is_root else ()
+
+
 def fsdp_parameters_of_root(state: Any) -> list[Any]:
     """Returns FSDP2's objects for all parameters of a model, given the state of its root, and otherwise none."""
-    states = state._state_ctx.all_states if state._is_root else ()
-    groups = (group for each in states for group in each._fsdp_param_groups)
+    groups = (group for each in fsdp_states_of_root(state) for group in each._fsdp_param_groups)
     return [parameter for group in groups for parameter in group.fsdp_params]
 
 
-def fsdp_divisor_after_reduction(given: Mapping[str, Any]) -> float:
+def fsdp_divisor_after_reduction(given: Mapping[str, Any], reduce_dtype: torch.dtype) -> float:
     """Returns the number by which FSDP2's `foreach_reduce` with these arguments divides the result of its calls."""
     collectives = import_module("torch.distributed.fsdp._fully_shard._fsdp_collectives")
     _, divisor, _, _ = collectives._get_gradient_divide_factors(
         given["reduce_scatter_group"],
         given["all_reduce_group"],
-        given["reduce_dtype"] or given["orig_dtype"],
+        reduce_dtype,
         given["device"].type,
         given["gradient_divide_factor"],
         given["force_sum_reduction_for_comms"],

@@ -21,7 +21,8 @@ pytestmark = pytest.mark.slow
 SCRIPT = str(SCRIPTS / "hybrid_sharding.py")
 FOUR_BITS = ("--algorithm", "allreduce", "--setting", "compression=4bit:factored")
 FULLY_SHARDED = """
-import torch, torch.distributed as dist
+import torch._dynamo  # As Lightning does. That imports FSDP before it is complete itself.
+import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 
 dist.init_process_group("gloo")
@@ -44,7 +45,7 @@ def assert_near(results, reference, bits):
         change = results[0]["changes"][habit]
         assert all(torch.equal(each["changes"][habit], change) for each in results), habit
         distance = (change - expected).norm() / expected.norm()
-        rounding = 5e-3 if "bfloat16" in habit else 1e-5
+        rounding = 5e-3 if "float16" in habit else 1e-5
         assert distance < rounding if bits == 32 else 1e-3 < distance < 0.05, (habit, distance)
 
 
@@ -67,6 +68,7 @@ def test_one_call_does_the_same_under_torchrun(tmp_path, reference, bits):
     assert_near(results_in(tmp_path), reference, bits)
 
 
+@pytest.mark.cold
 def test_a_job_that_shards_across_hosts_is_told_how_to_gain(hosts, tmp_path):
     (script := tmp_path / "fully_sharded.py").write_text(FULLY_SHARDED)
     output, _ = finish(hosts.start_both("--ddp", str(script)))
@@ -74,7 +76,8 @@ def test_a_job_that_shards_across_hosts_is_told_how_to_gain(hosts, tmp_path):
 
 
 def test_the_manuals_call_runs(tmp_path):
-    (script := tmp_path / "train.py").write_text(the_only("sharded_call"))
+    on_two_hosts = the_only("sharded_call").replace('os.environ["LOCAL_WORLD_SIZE"]', "1")
+    (script := tmp_path / "train.py").write_text(on_two_hosts)
     assert "the same model as FSDP2's" in under_torchrun(tmp_path, str(script))
 
 
@@ -123,4 +126,6 @@ def test_the_manuals_trl_command_trains_saves_and_resumes(hosts, tmp_path, monke
     for host in range(2):
         shutil.rmtree(hosts.disk(host) / "out/checkpoint-8")
         (hosts.disk(host) / "out/adapter_model.safetensors").unlink()
+    saved_at = (hosts.disk(0) / "out/checkpoint-4/trainer_state.json").stat().st_mtime_ns
     train("--resume_from_checkpoint", "out/checkpoint-4")
+    assert (hosts.disk(0) / "out/checkpoint-4/trainer_state.json").stat().st_mtime_ns == saved_at

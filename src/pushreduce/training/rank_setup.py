@@ -159,6 +159,10 @@ def run_rank(
         if choice.num_fast_ranks and settings.optimizer.lr_scaling_ranks is None:
             optimizer = replace(settings.optimizer, lr_scaling_ranks=choice.num_fast_ranks)
             settings = replace(settings, optimizer=optimizer)
+    if settings.training.fsdp and algorithms.spec(settings.algorithm).is_baseline:
+        from pushreduce.training.sharding import check_hosts_for_all_reduce
+
+        check_hosts_for_all_reduce(communicator)
     with ExitStack() as at_end:
         if settings.dry_run:
             name = communicator.allgather(f"pushreduce-{secrets.token_hex(8)}")[0]

@@ -22,11 +22,18 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.engine.sharding.lockstep import Activity
 from pushreduce.engine.sharding.mesh import new_host_mesh
 from pushreduce.engine.sharding.shards import local_part, reshard
+from pushreduce.engine.sharding.synchronous import refuse_unequal_hosts
 from pushreduce.engine.sharding.weights import ShardedWeights
 from pushreduce.training.compute.recasting import cast_weights_twice
 from pushreduce.training.rank_model import RankModel
 from pushreduce.workloads.batches import Batch
 from pushreduce.workloads.interface import Samples, Workload
+
+
+def check_hosts_for_all_reduce(communicator: Communicator) -> None:
+    """Raises AgreedError on all ranks if the first backward pass would refuse the hosts. It is collective."""
+    sizes = communicator.allgather(communicator.local_size)
+    agree(communicator, lambda: refuse_unequal_hosts(sizes))
 
 
 def shard_model(

@@ -144,6 +144,35 @@ def the_default_is_synchronous():
     resumes_exactly(["allreduce"])
 
 
+def hosts_average_whatever_the_script_calls():
+    def gradient(loss_of, **settings):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(96, 96), nn.Linear(96, 96))
+        for each in (*model, model):
+            fully_shard(each, mesh=MESH)
+        optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters()), model, "allreduce", **settings)
+        loss_of(model, torch.randn(8, 96, generator=torch.Generator().manual_seed(RANK))).backward()
+        own = torch.cat([each.grad.full_tensor().flatten() for each in model.parameters()])
+        optimizer.step(num_samples=8)
+        optimizer.close()
+        assert len(set(pushreduce.allgather_object(own.sum().item()))) == 1
+        return own
+
+    def whole(model, inputs):
+        return model(inputs).square().sum()
+
+    def held_back(model, inputs):
+        model.set_requires_all_reduce(False)
+        whole(model, inputs[:4]).backward()
+        model.set_requires_all_reduce(True)
+        return whole(model, inputs[4:])
+
+    exact = gradient(whole)
+    torch.testing.assert_close(gradient(held_back), exact)
+    torch.testing.assert_close(gradient(lambda model, x: model[1](model[0](x)).square().sum()), exact)
+    assert 0.01 < (gradient(whole, compression="4bit:factored") - exact).norm() / exact.norm() < 0.2
+
+
 def equals_unsharded():
     compare("lasgd 2bit", max_grad_norm=0.1)
     compare("streaming")

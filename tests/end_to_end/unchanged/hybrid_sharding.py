@@ -45,9 +45,12 @@ def build(habit):
     torch.manual_seed(0)
     model = Model(habit)
     types = {"bfloat16": (torch.bfloat16, torch.float32), "reduced in bfloat16": (torch.bfloat16, None)}
+    types["float16"] = torch.float16, None
     policy = MixedPrecisionPolicy(*types.get(habit, ()))
     model.layers[1].bias.requires_grad_(habit != "frozen")
     for module in (*model.layers, model):
+        if habit == "called early" and module is model:
+            compress(model)
         if habit == "compiled" and module is not model:
             module.compile(backend="aot_eager")
         if habit == "replicate":
@@ -57,11 +60,18 @@ def build(habit):
         if habit == "divide factor":
             module.set_gradient_divide_factor(3.0)
             module.set_force_sum_reduction_for_comms(True)
+    if habit == "own hook":  # That module is the last to be reduced.
+        model.layers[0].set_all_reduce_hook(lambda mean: mean.mul_(0.5))
+    if habit != "called early":
+        compress(model)
+    return model
+
+
+def compress(model):
     if BITS:
         import pushreduce
 
         pushreduce.compress_gradients(model, BITS)
-    return model
 
 
 def weights_of(model):
@@ -106,7 +116,8 @@ def collectives(group):
 
 HABITS = (
     "plain, replicate, bfloat16, reduced in bfloat16, divide factor, accumulated, accumulated on each rank, "
-    "accumulated on each host, zeroed, unused, frozen, twice, recomputed, re-entrant, compiled, resumed"
+    "accumulated on each host, zeroed, unused, frozen, twice, recomputed, re-entrant, compiled, resumed, "
+    "float16, own hook, called early"
 ).split(", ")
 three = dist.new_group([0, 2, 3])
 results = {

@@ -14,8 +14,9 @@ from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.compression.setting import compression_named
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.collectives.process_group import ProcessGroupOverMPI
+from pushreduce.engine.hook_link import HookLink
 from pushreduce.engine.speed.step_clock import StepClock
-from pushreduce.integrations.ddp.bucket_averager import BucketAverager, HookLink
+from pushreduce.integrations.ddp.bucket_averager import BucketAverager
 
 GB = 1 << 30
 

@@ -1,5 +1,6 @@
-"""Lets the ranks of a host shard a model with FSDP2, while only the hosts exchange weights.
+"""Lets the ranks of a host shard a model with FSDP2, while only gradients or weights pass between the hosts.
 
+`sharded_models.py` and `shard_averager.py` average the shards' gradients. For the algorithms that exchange weights,
 `mesh.py` connects the ranks of a host, `shards.py` copies between their shards and the host's whole model, and
 `weights.py` lets an algorithm step on that model. Those modules are imported on demand, because FSDP is slow to import.
 """

@@ -7,7 +7,8 @@ sharding. The hosts' weights therefore stay equal, and the algorithm of their le
 from __future__ import annotations
 
 import itertools
-from functools import partial
+import zlib
+from collections.abc import Sequence
 
 import torch
 from torch import nn
@@ -19,11 +20,12 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.handles import Handle
 from pushreduce.communication.interface.part_averaging import averaging_among
+from pushreduce.compression.link_probe import gather_async
 from pushreduce.engine.collectives.coordinator import coordinator_of
-from pushreduce.engine.sharding.shards import roots_of
-from pushreduce.integrations.ddp import sharded_models
-from pushreduce.integrations.ddp.bucket_averager import HookLink
-from pushreduce.integrations.ddp.shard_averager import ShardAverager, Sharding
+from pushreduce.engine.hook_link import HookLink
+from pushreduce.engine.sharding import sharded_models
+from pushreduce.engine.sharding.shard_averager import ShardAverager
+from pushreduce.engine.sharding.sharded_models import Sharding
 
 _numbers = itertools.count()
 
@@ -60,34 +62,43 @@ class _Link(HookLink):
         self._coordinator.wait_in_round(handle.done)
         return handle.wait()
 
+    def compare_buckets(self, buckets: Sequence[Sequence[int]]) -> None:
+        own = divmod(zlib.crc32(repr(buckets).encode()), 1 << 16)
+        checksums = self.wait(gather_async(self.control, own, f"{self.name}.buckets")).round()
+        if (checksums != checksums[0]).any():
+            raise UsageError(
+                "the hosts' backward passes have reached different parameters, so their shards cannot be averaged: "
+                "use the same on all, call set_reduce_scatter_unused_params(True), or choose the algorithm streaming"
+            )
+
 
 def average_shards(model: nn.Module, ranks: Communicator, settings: AllReduceSettings) -> None:
     """Makes the model's backward passes average its gradients over the hosts. It is collective.
 
-    Raises:
-        UsageError: On all ranks, if the hosts differ in their numbers of ranks.
+    The first pass raises UsageError on all ranks if the hosts differ in their numbers of ranks. Until then, a loaded
+    state may still choose another algorithm.
     """
     places = ranks.allgather((ranks.local_rank, ranks.local_size))
-    if len({size for _, size in places}) > 1:
+
+    def new_averager(sharding: Sharding) -> ShardAverager:
+        refuse_unequal_hosts([size for _, size in places])
+        link = _Link(ranks, [rank for rank, (place, _) in enumerate(places) if place == ranks.local_rank])
+        return ShardAverager(
+            link, settings.chosen_compression, sharding, has_residuals=not settings.without_residual
+        )
+
+    if ranks.local_size < ranks.size:
+        sharded_models.average_one(model, new_averager)
+
+
+def stop_averaging(model: nn.Module) -> None:
+    sharded_models.average_one(model, lambda _: None)
+
+
+def refuse_unequal_hosts(sizes: Sequence[int]) -> None:
+    """Raises UsageError unless the hosts have equally many ranks."""
+    if len(set(sizes)) > 1:
         raise UsageError(
             "the hosts have different numbers of ranks, so their shards cannot be averaged: start equally many on "
             "each, or choose the algorithm streaming, which takes local steps"
         )
-    peers = [rank for rank, (place, _) in enumerate(places) if place == ranks.local_rank]
-    for root in roots_of(model) if len(peers) > 1 else ():
-        sharded_models.average_one(root, partial(_new_averager, _Link(ranks, peers), settings))
-
-
-def stop_averaging(model: nn.Module) -> None:
-    for root in roots_of(model):
-        sharded_models.average_one(root, lambda _: None)
-
-
-def _new_averager(link: HookLink, settings: AllReduceSettings, sharding: Sharding) -> ShardAverager:
-    if sharding.obstacle:
-        raise UsageError(
-            f"the shards cannot be averaged, because {sharding.obstacle}: choose the algorithm streaming"
-        )
-    return ShardAverager(
-        link, settings.chosen_compression, sharding, has_residuals=not settings.without_residual
-    )

@@ -223,7 +223,7 @@ class ShardedWeights(HostWeights):
         if loss_divisor is None:
             if max(samples) > min(samples) + 1 and self._host.rank == 0:
                 warnings.warn(
-                    "the ranks of a host have different numbers of samples, but FSDP gives their gradients equal "
+                    "the ranks have different numbers of samples, but FSDP gives their gradients equal "
                     "weights: use equal batches, or divide each summed loss by the mean number of samples of the ranks",
                     stacklevel=1,
                 )

@@ -13,9 +13,11 @@ from pushreduce.communication.runtime import launch
 from pushreduce.communication.torch_distributed.group_averaging import GlooAveraging, GroupAveraging
 from pushreduce.compression.setting import WIDTHS, Compression, compression_named, compression_of_width
 from pushreduce.engine.collectives.group_calls import GroupCalls
+from pushreduce.engine.hook_link import HookLink
+from pushreduce.engine.sharding.shard_averager import HYBRID_SHARDING, ShardAverager
+from pushreduce.engine.sharding.sharded_models import Sharding
 from pushreduce.engine.uncompiled import uncompiled
-from pushreduce.integrations.ddp.bucket_averager import BucketAverager, HookLink
-from pushreduce.integrations.ddp.shard_averager import HYBRID_SHARDING, ShardAverager, Sharding
+from pushreduce.integrations.ddp.bucket_averager import BucketAverager
 
 _EXACT_BITS = WIDTHS[0]
 _KEYS = ("position", "shapes", "residuals")
@@ -128,13 +130,15 @@ class CompressionState:
         self.load_state_dict(self._loaded)
         self._loaded = _state_without_residuals()
 
-    def _average_shards(self, sharding: Sharding) -> ShardAverager:
+    def _average_shards(self, sharding: Sharding) -> ShardAverager | None:
         """A `NewAverager` for the model that `compress_gradients` has been given."""
         world, replicas = dist.group.WORLD, sharding.replicas
         assert world is not None
         if sharding.obstacle_in_job or replicas is None:
             cause = sharding.obstacle_in_job or f"the model has no replicas: {HYBRID_SHARDING}"
             raise UsageError(f"compress_gradients cannot compress these gradients, because {cause}")
+        if replicas.size() == 1:  # The script runs on a single host.
+            return None
         device = sharding.parameters[0].device
         compression = self._agreed_compression(world, device)
         self._begin(

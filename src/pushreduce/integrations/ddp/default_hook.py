@@ -26,15 +26,17 @@ from pushreduce.compression.setting import Compression
 from pushreduce.engine import process
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.collectives.group_calls import GroupCalls
+from pushreduce.engine.hook_link import REFERENCE
 from pushreduce.engine.keywords import settings_of
+from pushreduce.engine.sharding.shard_averager import REFERENCE as SHARDED_REFERENCE
+from pushreduce.engine.sharding.shard_averager import ShardAverager
+from pushreduce.engine.sharding.sharded_models import Sharding
 from pushreduce.engine.uncompiled import uncompiled
 from pushreduce.integrations.ddp import promises, wrappers
-from pushreduce.integrations.ddp.bucket_averager import REFERENCE, BucketAverager
+from pushreduce.integrations.ddp.bucket_averager import BucketAverager
 from pushreduce.integrations.ddp.compression_hook import compression_hook
 from pushreduce.integrations.ddp.job_link import JobLink
 from pushreduce.integrations.ddp.request import RankRequest
-from pushreduce.integrations.ddp.shard_averager import REFERENCE as SHARDED_REFERENCE
-from pushreduce.integrations.ddp.shard_averager import ShardAverager, Sharding
 
 Hook = Callable[[Any, dist.GradBucket], torch.futures.Future[torch.Tensor]]
 _MIN_BUCKET_BYTES = 64 << 10
@@ -104,8 +106,13 @@ class DefaultHooks:
         shards_span_hosts, replicas_span_hosts = map(any, zip(*by_rank, strict=True))
         is_asked_for = not (compression.is_auto or compression.is_none)
         if shards_span_hosts:
-            promises.say_not_compressed("the shards' traffic is not" if replicas_span_hosts else "nothing is")
-        if sharding.replicas is None or not (replicas_span_hosts or is_asked_for):
+            subject = "the shards' traffic is not" if replicas_span_hosts else "nothing is"
+            promises.say_not_compressed(f"the script shards across hosts, so {subject}")
+        if (
+            sharding.replicas is None
+            or sharding.replicas.size() == 1
+            or not (replicas_span_hosts or is_asked_for)
+        ):
             return None
         _say_format(compression, same_as(SHARDED_REFERENCE))
         promises.say_held_back()

@@ -69,7 +69,7 @@ class _Hooks:
         patches.after_import("torch.distributed.fsdp", self._watch_sharded_models)
 
     def _watch_sharded_models(self) -> None:
-        from pushreduce.integrations.ddp import sharded_models
+        from pushreduce.engine.sharding import sharded_models
 
         sharded_models.average_all(
             lambda sharding: self._training().default_hooks.averager_of_shards(sharding)

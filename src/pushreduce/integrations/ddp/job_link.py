@@ -19,8 +19,8 @@ from pushreduce.compression.setting import WIDTHS
 from pushreduce.engine import process
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.collectives.group_calls import GroupCalls
+from pushreduce.engine.hook_link import HookLink
 from pushreduce.integrations.ddp import promises
-from pushreduce.integrations.ddp.bucket_averager import HookLink
 
 _numbers = itertools.count()
 """Numbers the hooks, whose averages must not have the same names."""

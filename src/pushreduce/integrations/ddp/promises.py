@@ -8,7 +8,7 @@ from pushreduce.algorithms.auto.explanation import same_as, since_resuming
 from pushreduce.communication.runtime.job import job_facts
 from pushreduce.engine import process
 from pushreduce.engine.notices import say_above_bars
-from pushreduce.integrations.ddp.shard_averager import HYBRID_SHARDING
+from pushreduce.engine.sharding.shard_averager import HYBRID_SHARDING
 
 is_resumed = False
 """Whether the script has loaded an optimizer's state."""
@@ -33,11 +33,9 @@ def say_held_back() -> None:
         say_once(_held_back.pop(0))
 
 
-def say_not_compressed(subject: str) -> None:
-    """Says that a job which shards across hosts cannot gain. `subject` is such as "nothing is"."""
-    say_once(
-        f"the script shards across hosts, so {subject} compressed. To gain, use FSDP2 to {HYBRID_SHARDING}"
-    )
+def say_not_compressed(clause: str) -> None:
+    """Says that a sharded job cannot gain. `clause` gives the cause, and ends with words such as "so nothing is"."""
+    say_once(f"{clause} compressed. To gain, use FSDP2 to {HYBRID_SHARDING}")
 
 
 def say(line: str) -> None:

@@ -52,6 +52,7 @@ _GATHERED_ARGUMENTS = {
 _SECONDS_TO_FINISH = 30.0
 """The time that an interrupted script gets to finish a checkpoint. It is as long as torchrun waits for a script."""
 
+_stores_of_host: list[dist.Store] = []
 _numbers = itertools.count()
 """Numbers the script's default groups, which must not find each other's keys in the store."""
 
@@ -114,7 +115,9 @@ def use_within_hosts() -> None:
     if not all(ranks.allgather(sys.platform == "linux")) or max(ranks.allgather(ranks.local_size)) == 1:
         return
     hosts = build_on_all(ranks, lambda: group_of(ranks).split_by_host(ranks))
-    store = dist.PrefixStore(f"script {next(_numbers)}", build_on_all(ranks, lambda: open_store(hosts.host)))
+    store = build_on_all(ranks, lambda: open_store(hosts.host))
+    # The patch outlasts this default group, and the next one's groups would find stale addresses under their names.
+    _stores_of_host.append(dist.PrefixStore(f"script {next(_numbers)}", store))
     local = {rank for rank, host in enumerate(hosts.host_of_rank) if host == hosts.host_of_rank[ranks.rank]}
 
     def new_group(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
@@ -123,10 +126,15 @@ def use_within_hosts() -> None:
         is_local = ranks.rank in members and local.issuperset(map(int, members)) and len(members) < ranks.size
         if is_default() or not (is_local and _offer(given.get("backend") or dist.get_backend(), len(local))):
             return original(*arguments, **keywords)
+        if timeout := given.get("timeout"):
+            time_limits.allow_waits_of(timeout, coordinator_of(ranks))
         nccl.stay_on_host()
         _end_waits_after_interruption()
         create_gloo = partialmethod(_create_on_loopback, dist.ProcessGroupGloo.__init__)
-        with torch_private.making_own_groups(store), overriding(dist.ProcessGroupGloo, __init__=create_gloo):
+        with (
+            torch_private.making_own_groups(_stores_of_host[-1]),
+            overriding(dist.ProcessGroupGloo, __init__=create_gloo),
+        ):
             return original(*arguments, **keywords)
 
     patches.install("torch.distributed.distributed_c10d:_new_group_with_tag", new_group, in_all_modules=False)

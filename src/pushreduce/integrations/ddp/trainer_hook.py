@@ -14,7 +14,9 @@ from pushreduce import torch_private
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import launch
 from pushreduce.engine.collectives.group_calls import GroupCalls
-from pushreduce.engine.sharding import is_sharded
+from pushreduce.engine.sharding import is_sharded, sharded_models
+from pushreduce.engine.sharding.shard_averager import ShardAverager
+from pushreduce.engine.sharding.sharded_models import Sharding
 from pushreduce.integrations.ddp.compression_hook import CompressionState, compression_hook
 
 _LIGHTNING_PACKAGES = {"lightning": "lightning.pytorch", "pytorch_lightning": "pytorch_lightning"}
@@ -69,17 +71,20 @@ def _register_in_lightning(state: CompressionState, trainer: Any, _module: Any) 
 
 
 def _register_sharded(state: CompressionState, model: Module) -> None:
-    from torch.distributed.fsdp import FSDPModule  # FSDP is slow to import.
+    has_averager = False
 
-    from pushreduce.integrations.ddp import sharded_models
+    def new_averager(sharding: Sharding) -> ShardAverager | None:
+        nonlocal has_averager
+        if has_averager:
+            raise UsageError(
+                "compress_gradients needs one sharded model, but the script calls its parts one by one: give the whole "
+                "model to fully_shard last and call that, or give each part to compress_gradients"
+            )
+        has_averager = True
+        return state._average_shards(sharding)
 
-    root, *inner = (each for each in model.modules() if isinstance(each, FSDPModule))
-    if not set(inner) <= set(root.modules()):  # type: ignore[attr-defined]
-        raise UsageError(
-            "compress_gradients needs one sharded model: call fully_shard on the whole model last"
-        )
     if dist.get_world_size() > 1:
-        sharded_models.average_one(root, state._average_shards)
+        sharded_models.average_one(model, new_averager)
 
 
 def _register(state: CompressionState, model: Any) -> None:

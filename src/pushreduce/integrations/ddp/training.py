@@ -34,6 +34,7 @@ from pushreduce.engine import process
 from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.engine.guards.ddp import PassiveDDP
 from pushreduce.engine.guards.parameters import sharding_of
+from pushreduce.engine.hook_link import REFERENCE
 from pushreduce.engine.notices import say_above_bars
 from pushreduce.engine.speed.meter import SpeedMeter
 from pushreduce.engine.speed.step_clock import StepClock, steps_in_state
@@ -41,7 +42,6 @@ from pushreduce.engine.uncompiled import uncompiled
 from pushreduce.engine.utilisation import UtilisationMeter
 from pushreduce.engine.worker import unfrozen
 from pushreduce.integrations.ddp import connection, promises, resumption, shared_files, torch_group, wrappers
-from pushreduce.integrations.ddp.bucket_averager import REFERENCE
 from pushreduce.integrations.ddp.checkpoints import Checkpoints
 from pushreduce.integrations.ddp.default_hook import DefaultHooks
 from pushreduce.integrations.ddp.optimizer import AttachedOptimizer
@@ -229,9 +229,12 @@ class Training:
             self._num_steps_with_wrapper += 1
             is_due = self._num_steps_with_wrapper == _STEP_OF_CHECK
         elif self._num_steps == _STEP_OF_CHECK:
-            # DeepSpeed gives the script's optimizer plain tensors, which hold its shards.
-            sharding = sharding_of([optimizer, *parameters_of(optimizer)])
-            is_due = self._is_sharded = bool(sharding) or "deepspeed" in sys.modules
+            parameters = parameters_of(optimizer)
+            # DeepSpeed's ZeRO gives the script's optimizer plain tensors, which hold its shards.
+            has_zero = "deepspeed" in sys.modules and not all(
+                isinstance(each, torch.nn.Parameter) for each in parameters
+            )
+            is_due = self._is_sharded = has_zero or bool(sharding_of([optimizer, *parameters]))
         else:
             is_due = self._num_steps == _LATE_STEP_OF_CHECK
         if is_due:
@@ -369,7 +372,7 @@ class Training:
             return
         has_other_hosts = process.is_initialised() and process.own_communicator().local_size < process.size()
         if self._is_sharded and self.default_hooks.are_wanted and has_other_hosts:
-            promises.say_not_compressed("nothing is")
+            promises.say_not_compressed("the script shards without FSDP2, so nothing is")
         elif connection.has_made_calls():
             say_ddp_averages("no optimizer steps the parameters of a DDP wrapper that the script calls")
         else:

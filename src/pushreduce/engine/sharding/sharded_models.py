@@ -2,6 +2,8 @@
 
 FSDP2's own hooks see a shard without its parameters, and must have the mean when they return. So this module replaces
 the function that reduces a module's gradients, and those that begin and end a model's pass.
+
+It imports little, because `run --ddp` loads it with FSDP, which may be in the middle of importing `torch._dynamo`.
 """
 
 from __future__ import annotations
@@ -9,16 +11,43 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
+import torch
 import torch.distributed as dist
 
 from pushreduce import patches, torch_private
-from pushreduce.integrations.ddp.shard_averager import ShardAverager, Sharding
+from pushreduce.communication.interface.errors import UsageError
+
+if TYPE_CHECKING:
+    from pushreduce.engine.sharding.shard_averager import ShardAverager
 
 _STATE = "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState"
 _REDUCE = "torch.distributed.fsdp._fully_shard._fsdp_param_group:foreach_reduce"
+
+
+class Sharding(NamedTuple):
+    """What the first reduction shows of a model."""
+
+    parameters: Sequence[Any]
+    """FSDP2's objects for the trained parameters."""
+    dtype: torch.dtype
+    """That in which FSDP2 reduces."""
+    shards: dist.ProcessGroup | None
+    """The ranks that divide one copy of the model."""
+    replicas: dist.ProcessGroup | None
+    """The ranks that have the same shard as this one."""
+    obstacle: str
+    """Why FSDP2 must average by itself, or ""."""
+
+    @property
+    def obstacle_in_job(self) -> str:
+        """Like `obstacle`, for a mesh that must reach all ranks, because they choose their bits together."""
+        is_whole = (
+            max(each.sharded_param.device_mesh.size() for each in self.parameters) == dist.get_world_size()
+        )
+        return self.obstacle if is_whole else "the model's mesh has only some of the ranks, as in a pipeline"
 
 
 type NewAverager = Callable[[Sharding], ShardAverager | None]
@@ -48,8 +77,15 @@ def average_all(new_averager: NewAverager) -> None:
 
 
 def average_one(module: Any, new_averager: NewAverager) -> None:
-    """Applies to the outermost module of a model to which `fully_shard` or `replicate` has been applied."""
-    _by_root[torch_private.fsdp_state_of(module)] = _Model(new_averager=new_averager)
+    """Applies to all parts of a model to which `fully_shard` or `replicate` has been applied.
+
+    Each part that the script calls directly is a model to FSDP2, and so gets an averager of its own.
+    """
+    from torch.distributed.fsdp import FSDPModule
+
+    for part in module.modules():
+        if isinstance(part, FSDPModule):
+            _by_root[torch_private.fsdp_state_of(part)] = _Model(new_averager=new_averager)
     _install()
 
 
@@ -67,7 +103,9 @@ def _before_forward(original: Callable[[Any], None], state: Any) -> None:
     if model and model.parameters is not None:
         return
     if parameters := torch_private.fsdp_parameters_of_root(state):
-        _by_root[state] = model = model or _Model(new_averager=_default)
+        # The script may have sharded the whole model only after `average_one` has got its parts.
+        given = (_by_root[each] for each in torch_private.fsdp_states_of_root(state) if each in _by_root)
+        _by_root[state] = model = _Model(new_averager=next(given, _Model(new_averager=_default)).new_averager)
         model.parameters = WeakSet(parameters)
         _by_parameter.update((parameter, (model, place)) for place, parameter in enumerate(parameters))
 
@@ -96,11 +134,14 @@ def _reduce(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> A
         model.averager = new_averager(
             Sharding(trained, dtype, given["reduce_scatter_group"], group, obstacle)
         )
-    if (
-        model.averager is None
-        or replicas != model.replicas
-        or not given["unsharded_grads"][0].is_floating_point()
-    ):
+    if model.averager is None or replicas != model.replicas:
+        return original(*arguments, **keywords)
+    # A hook may be on only some modules, or have been added later.
+    if obstacle := _obstacle_in(given["fsdp_params"], given):
+        if group is None:
+            raise UsageError(
+                f"the shards cannot be averaged, because {obstacle}: choose the algorithm streaming"
+            )
         return original(*arguments, **keywords)
     result = model.averager.reduce(original, call)
     if torch_private.current_backward_pass() == -1:  # The script ends its passes itself, and may not tell.
@@ -114,4 +155,6 @@ def _obstacle_in(parameters: Sequence[Any], given: dict[str, Any]) -> str:
         return "the script has its own hook for FSDP2's all-reduce"
     if any(torch_private.has_hooks_after_accumulation(each.sharded_param) for each in parameters):
         return "the script uses its gradients during the backward pass"
+    if not given["unsharded_grads"][0].is_floating_point():
+        return "the gradients are complex"
     return ""

@@ -23,7 +23,8 @@ from pushreduce.compression.error_feedback import shaped_like, views_of
 from pushreduce.compression.link_probe import gather_async
 from pushreduce.compression.round_timer import WaitTimer
 from pushreduce.compression.setting import Compression
-from pushreduce.integrations.ddp.bucket_averager import OTHER_MODEL, HookLink
+from pushreduce.engine.hook_link import OTHER_MODEL, HookLink
+from pushreduce.engine.sharding.sharded_models import Sharding
 
 REFERENCE = "FSDP2's"
 HYBRID_SHARDING = (
@@ -31,29 +32,6 @@ HYBRID_SHARDING = (
     "fully_shard, dp_replicate_size in Accelerate and Transformers, and data_parallel_replicate_degree in torchtitan"
 )
 _Group: Any = dist.ProcessGroup
-
-
-class Sharding(NamedTuple):
-    """What the first reduction shows of a model."""
-
-    parameters: Sequence[Any]
-    """FSDP2's objects for the trained parameters."""
-    dtype: torch.dtype
-    """That in which FSDP2 reduces."""
-    shards: dist.ProcessGroup | None
-    """The ranks that divide one copy of the model."""
-    replicas: dist.ProcessGroup | None
-    """The ranks that have the same shard as this one."""
-    obstacle: str
-    """Why FSDP2 must average by itself, or ""."""
-
-    @property
-    def obstacle_in_job(self) -> str:
-        """Like `obstacle`, for a mesh that must reach all ranks, because they choose their bits together."""
-        is_whole = (
-            max(each.sharded_param.device_mesh.size() for each in self.parameters) == dist.get_world_size()
-        )
-        return self.obstacle if is_whole else "the model's mesh has only some of the ranks, as in a pipeline"
 
 
 class _Taken(NamedTuple):
@@ -85,6 +63,7 @@ class _Sent(NamedTuple):
     divisor: float
     """What turns the replicas' mean into FSDP2's result."""
     gradients: list[torch.Tensor]
+    stream: torch.cuda.Stream | None
 
 
 class ShardAverager:
@@ -142,6 +121,8 @@ class ShardAverager:
         # A module that is called twice may be reduced twice, and a pass that fails leaves its round unfinished.
         if any(not set(indices).isdisjoint(sent.indices) for sent in self._sent):
             self.end_round()
+        # Without replicas of its own, FSDP2 would forget what it has held back.
+        given["all_reduce_grads"] |= given["all_reduce_group"] is None
         given["all_reduce_group"] = self._group
         result = original(*call.args, **call.kwargs)
         taken, self._group.taken = self._group.taken, None
@@ -156,10 +137,10 @@ class ShardAverager:
             with self._link.timing("arithmetic", buffer.device), on_stream:
                 self.buckets.send_in_place(indices, buffer.copy_(taken.values))
             gradients = [parameter.sharded_param.grad.to_local() for parameter in parameters]
-        divisor = torch_private.fsdp_divisor_after_reduction(given) / (
+        divisor = torch_private.fsdp_divisor_after_reduction(given, buffer.dtype) / (
             self._group.size() if taken.is_sum else 1
         )
-        self._sent.append(_Sent(indices, buffer, divisor, gradients))
+        self._sent.append(_Sent(indices, buffer, divisor, gradients, taken.stream))
         return result
 
     def _meet(self) -> None:
@@ -183,6 +164,9 @@ class ShardAverager:
         buckets, self._sent = self._sent, []
         device = buckets[0].buffer.device
         self._link.count_round()
+        self._link.compare_buckets([bucket.indices for bucket in buckets])
+        for stream in {bucket.stream for bucket in buckets if bucket.stream}:
+            torch.cuda.current_stream(device).wait_stream(stream)
         with torch.no_grad(), torch.autocast(device.type, enabled=False):
             with self._link.timing("link", device), self.waits.waiting(device):
                 self.buckets.wait(self._link.wait)
