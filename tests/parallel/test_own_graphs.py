@@ -159,6 +159,7 @@ def test_gradient_tracking_equals_its_equations_with_unequal_steps(is_resumed):
             algorithm.finish()
             if is_resumed:
                 weights, state = copy.deepcopy((algorithm.model.state_dict(), algorithm.state_dict()))
+                del state["sent_bytes"]  # 0.8.0 has not saved it.
                 algorithm.close()
                 algorithm = worker(GradientTracking, communicator, GraphSettings(graph="chain"))
                 algorithm.model.load_state_dict(weights)
