@@ -67,7 +67,8 @@ def test_an_algorithm_is_named_only_in_its_package_and_the_registry(name: str) -
         naming.remove("__init__.py")
     # `auto` chooses among the algorithms. Streaming Local SGD has the settings of Local SGD, also under `join`.
     streaming = ("algorithms/streaming/", "engine/membership/", "engine/joining.py")
-    hook = ("integrations/ddp/default_hook.py",)  # Under --ddp, it stands in for all-reduce SGD.
+    # Under --ddp and for a sharded model, these stand in for all-reduce SGD.
+    hook = "integrations/ddp/default_hook.py", "engine/sharding/synchronous.py"
     users = ("algorithms/auto/", *(streaming * (name == "localsgd")), *(hook * (name == "allreduce")))
     assert {each for each in naming if not each.startswith(users)} == {"algorithms/__init__.py"}
 

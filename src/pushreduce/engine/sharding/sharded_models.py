@@ -11,7 +11,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
@@ -19,9 +19,6 @@ import torch.distributed as dist
 
 from pushreduce import patches, torch_private
 from pushreduce.communication.interface.errors import UsageError
-
-if TYPE_CHECKING:
-    from pushreduce.engine.sharding.shard_averager import ShardAverager
 
 _STATE = "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState"
 _REDUCE = "torch.distributed.fsdp._fully_shard._fsdp_param_group:foreach_reduce"
@@ -50,7 +47,15 @@ class Sharding(NamedTuple):
         return self.obstacle if is_whole else "the model's mesh has only some of the ranks, as in a pipeline"
 
 
-type NewAverager = Callable[[Sharding], ShardAverager | None]
+class Averager(Protocol):
+    """What this module needs of a `ShardAverager`."""
+
+    def reduce(self, original: Callable[..., Any], call: inspect.BoundArguments) -> Any: ...
+
+    def end_round(self) -> None: ...
+
+
+type NewAverager = Callable[[Sharding], Averager | None]
 """Returns a model's averager, or None to leave it to FSDP2. It is collective unless there is an obstacle."""
 
 
@@ -59,7 +64,7 @@ class _Model:
     parameters: WeakSet[Any] | None = None
     new_averager: NewAverager | None = None
     """Is None once it has been called."""
-    averager: ShardAverager | None = None
+    averager: Averager | None = None
     replicas: list[int] | None = None
 
 

@@ -72,19 +72,20 @@ class _Link(HookLink):
             )
 
 
-def average_shards(model: nn.Module, ranks: Communicator, settings: AllReduceSettings) -> None:
+def average_shards(model: nn.Module, ranks: Communicator, settings: AllReduceSettings | None) -> None:
     """Makes the model's backward passes average its gradients over the hosts. It is collective.
 
     The first pass raises UsageError on all ranks if the hosts differ in their numbers of ranks. Until then, a loaded
     state may still choose another algorithm.
     """
+    given = settings or AllReduceSettings()
     places = ranks.allgather((ranks.local_rank, ranks.local_size))
 
     def new_averager(sharding: Sharding) -> ShardAverager:
         refuse_unequal_hosts([size for _, size in places])
         link = _Link(ranks, [rank for rank, (place, _) in enumerate(places) if place == ranks.local_rank])
         return ShardAverager(
-            link, settings.chosen_compression, sharding, has_residuals=not settings.without_residual
+            link, given.chosen_compression, sharding, has_residuals=not given.without_residual
         )
 
     if ranks.local_size < ranks.size:

@@ -18,7 +18,6 @@ from typing import Any
 import torch
 from torch import nn
 
-from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.base.algorithm import Algorithm, Shared
 from pushreduce.algorithms.base.differing import differing, merge
@@ -131,7 +130,7 @@ class ShardedWeights(HostWeights):
         self._all_ranks = communicator if name == ALL_REDUCE.algorithm else None
         """The job's ranks, if they average their gradients."""
         if self._all_ranks is not None:
-            synchronous.average_shards(model, communicator, settings or AllReduceSettings())
+            synchronous.average_shards(model, communicator, settings)
         self.optimizer = optimizer
         self._host = hosts.host
         self._leaders = hosts.leaders
