@@ -92,6 +92,13 @@ def replay_run(run_dir: Path, settings: Settings, workloads: Sequence[Workload])
     )
 
 
+def read_workers(run_dir: Path, size: int) -> list[int]:
+    """Returns the worker of each of a traced run's `size` ranks. It raises the errors of `replay_run`."""
+    workers = _ranks_of_workers([read_trace(run_dir, rank, size) for rank in range(size)])
+    worker_of_rank = {rank: worker for worker, ranks in enumerate(workers) for rank in ranks}
+    return [worker_of_rank[rank] for rank in range(size)]
+
+
 def replay_recording(
     recording: Recording,
     problems: Sequence[Problem],

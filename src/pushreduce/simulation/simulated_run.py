@@ -44,9 +44,14 @@ def train_simulated(settings: Settings, model: ClusterModel) -> int:
         torch.set_num_threads(int(os.environ["OMP_NUM_THREADS"]))
     num_ranks = model.num_ranks
     start_seconds = time.monotonic()
+    worker_of_rank = list(map(model.host_of, range(num_ranks))) if settings.has_host_workers else None
     try:
         make_workload = workload_of_rank(
-            settings.data, settings.of_workload, seed=settings.seed, size=num_ranks
+            settings.data,
+            settings.of_workload,
+            seed=settings.seed,
+            size=num_ranks,
+            worker_of_rank=worker_of_rank,
         )
         workloads = [make_workload(rank) for rank in range(num_ranks)]
     except (ValueError, OSError) as error:

@@ -45,6 +45,8 @@ class Scores:
     """The sums of the consensus model, or of its moving average, on this rank's part of the validation set."""
     training: dict[str, float] = field(default_factory=dict)
     """Its sums on some of this rank's training samples."""
+    of_model: dict[str, float] = field(default_factory=dict)
+    """On rank 0, its values from `Workload.measure_model`."""
     own: dict[str, float] | None = None
     """The sums of this rank's own model on the common samples, or None if all ranks have the consensus model."""
     squared_distance: float = 0.0
@@ -213,6 +215,10 @@ class Evaluator:
         is_finite = all(map(math.isfinite, scores.validation.values()))
         with self._keeping_generators():
             scores.samples = run.rank_model.samples(batch if is_finite else None, _NUM_SHOWN_SAMPLES)
+            if not is_finite:  # A user's metric may fail on it too, which would hide the divergence.
+                scores.of_model = {metric.name: math.nan for metric in run.workload.model_metrics}
+            elif run.communicator.rank == 0 and not scores.is_stopped:
+                scores.of_model = run.workload.measure_model(run.rank_model.module)
 
     def _score(self, scores: Scores, batches: Iterable[Batch]) -> tuple[dict[str, float], Batch | None]:
         """Works like `score`, but notes a signal in `scores`, because the other ranks still need this one."""

@@ -299,6 +299,7 @@ class JobFigures:
             epoch=samples / workload.num_train_samples,
             wall_seconds=max(moment.wall_seconds for moment in moments),
             **measured,
+            **first.scores.of_model,
             **_on_training_set(workload.measure(total_of([each.training for each in scores]))),
             headline_by_rank=[
                 (measured if each.own is None else workload.measure(each.own)).get(headline)

@@ -10,6 +10,7 @@ import shutil
 import signal
 import socket
 import tempfile
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -69,11 +70,17 @@ def train_or_evaluate(settings: Settings, communicator: Communicator) -> int:
         data = replace(data, num_loader_workers=loader_workers(communicator))
     if settings.evaluate is not None:
         # The training's partition of the data may not fit a different number of ranks.
-        data = replace(data, batch_size_per_rank=None, shard_proportions=None)
+        data = replace(data, batch_size_per_rank=None, shard_proportions=None, shards="iid")
+    worker_of_rank = _host_of_rank(communicator) if settings.has_host_workers else None
     workload = open_same_data(
         communicator,
         lambda: workloads.build_workload(
-            data, settings.of_workload, seed=settings.seed, rank=communicator.rank, size=communicator.size
+            data,
+            settings.of_workload,
+            seed=settings.seed,
+            rank=communicator.rank,
+            size=communicator.size,
+            worker_of_rank=worker_of_rank,
         ),
         # A stored run has its data, which its checkpoints record.
         allows_unused=data.allow_unused_data or settings.resume or settings.evaluate is not None,
@@ -92,6 +99,17 @@ def train_or_evaluate(settings: Settings, communicator: Communicator) -> int:
         else describe_environment(communicator.size),
         start_command=launchers.start_command(communicator.size, communicator.local_size),
     )
+
+
+def _host_of_rank(communicator: Communicator) -> list[int]:
+    """Numbers the hosts in the order of their first ranks, as the algorithm will. It is collective."""
+    latest: dict[str, int] = {}
+    hosts: list[int] = []
+    for name, local_rank in communicator.allgather((socket.gethostname(), communicator.local_rank)):
+        if local_rank == 0 or name not in latest:  # Containers may share a name.
+            latest[name] = max(latest.values(), default=-1) + 1
+        hosts.append(latest[name])
+    return hosts
 
 
 def run_rank(
@@ -183,7 +201,9 @@ def run_rank(
             build_on_all(communicator, open_log)
         else:
             agree_with_root(communicator, open_log)
-        for line in filter(None, [fallback, adaptation] if communicator.rank == 0 else []):
+        for line in filter(
+            None, [fallback, adaptation, _describe_own_shards(workload)] if communicator.rank == 0 else []
+        ):
             logger.info("%s", line)
         if choice is not None and communicator.rank == 0:
             logger.info("%s", since_resuming(choice.reason) if settings.resume else choice.reason)
@@ -252,6 +272,19 @@ def run_rank(
     return 128 + next(filter(None, communicator.allgather(stop_signal())), signal.SIGTERM)
 
 
+def _describe_own_shards(workload: Workload) -> str:
+    """Returns a line about the shards if a user's file has built them, or ""."""
+    if workload.shards_are_for is None:
+        return ""
+    sizes = Counter[int]()
+    for worker, size in zip(workload.shards_are_for, workload.shard_sizes, strict=True):
+        sizes[worker] += size
+    return (
+        f"build_shards() of {workload.name} gives each worker between {min(sizes.values()):,} and "
+        f"{max(sizes.values()):,} {workload.sample_noun}"
+    )
+
+
 def _completed(
     settings: Settings, communicator: Communicator, workload: Workload, device: torch.device
 ) -> Settings:
@@ -302,6 +335,7 @@ def _evaluate_file(
     model = build_on_all(communicator, lambda: load_model(settings, workload, device))
     passes = partial(autocast, device, settings.training.autocast)
     measured = score_together(model, workload, communicator, own_passes=passes)
+    measured |= agree_with_root(communicator, lambda: workload.measure_model(model))
     if communicator.rank == 0:
         print(
             f"{settings.evaluate} on {settings.data.dataset}: "

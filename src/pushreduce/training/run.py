@@ -114,6 +114,7 @@ class Run:
             communication_seconds=lambda: self.algorithm.stats.communication_seconds,
         )
         self._worker = Worker(list(model.parameters()), lambda _: self._build_algorithm())
+        self._refuse_shards_of_other_workers()
         self._later_choice = ""
         """The options by which `auto` has replaced the algorithm of the run's settings file."""
         self._sharded: RankModel | None = None
@@ -204,6 +205,18 @@ class Run:
             recorder=self.trace.record if self.trace else None,
             join=settings.join,
         )
+
+    def _refuse_shards_of_other_workers(self) -> None:
+        """Raises ValueError if the shards were built for other workers, as when `streaming` has chosen the hosts."""
+        built_for = self.workload.shards_are_for
+        workers = list(self.algorithm.worker_of_rank)
+        if built_for is not None and list(built_for) != workers:
+            raise ValueError(
+                f"build_shards() of {self.workload.name} was called for "
+                f"{describe_workers(max(built_for) + 1, len(workers))}, but {self.settings.algorithm} runs with "
+                f"{describe_workers(max(workers) + 1, len(workers))}: give that as --algorithm, with --worker "
+                f"{self.settings.worker}"
+            )
 
     def _replace_algorithm(self, options: str) -> None:
         """Continues with a later choice of `auto`. Call it on all ranks, after `worker.finish()`."""

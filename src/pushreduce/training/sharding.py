@@ -57,6 +57,11 @@ def shard_model(
             raise ValueError(
                 f"the model for {workload.name} calls its layers in a way that FSDP cannot follow: remove --fsdp"
             )
+        if workload.model_metrics:
+            raise ValueError(
+                f"the metric {workload.model_metrics[0].title!r} needs the whole model on one rank: remove it, or "
+                "--fsdp"
+            )
         saved = model.state_dict()
         if frozen := [
             name

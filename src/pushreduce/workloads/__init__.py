@@ -6,8 +6,9 @@ when they are needed.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from pushreduce.settings.spelling import is_choice, is_python_file
@@ -76,7 +77,13 @@ def resolve(settings: DataSettings) -> DataSettings:
 
 
 def build_workload(
-    settings: DataSettings, own_settings: Any = None, *, seed: int, rank: int, size: int
+    settings: DataSettings,
+    own_settings: Any = None,
+    *,
+    seed: int,
+    rank: int,
+    size: int,
+    worker_of_rank: Sequence[int] | None = None,
 ) -> Workload:
     """Opens the data set and returns the workload of one rank.
 
@@ -88,17 +95,24 @@ def build_workload(
         seed: A non-negative seed for the partition and for the order and augmentation of the training samples. It does
             not affect the split of the validation set.
         rank: The rank whose shard is returned, out of `size` ranks.
+        worker_of_rank: The worker that each rank belongs to, which only a user's file may need. By default, each rank
+            is a worker.
 
     Raises:
         ValueError: The data set is missing, empty or damaged, the model is unknown, there are fewer samples than ranks,
             an explicit batch size exceeds the smallest shard, or the shard settings are invalid. The message is one
             line and includes the remedy.
     """
-    return workload_of_rank(settings, own_settings, seed=seed, size=size)(rank)
+    return workload_of_rank(settings, own_settings, seed=seed, size=size, worker_of_rank=worker_of_rank)(rank)
 
 
 def workload_of_rank(
-    settings: DataSettings, own_settings: Any = None, *, seed: int, size: int
+    settings: DataSettings,
+    own_settings: Any = None,
+    *,
+    seed: int,
+    size: int,
+    worker_of_rank: Sequence[int] | None = None,
 ) -> Callable[[int], Workload]:
     """Returns a function that builds the workload of any rank, for processes that run several ranks.
 
@@ -114,4 +128,6 @@ def workload_of_rank(
     if is_python_file(settings.model):
         workload_spec = own.SPEC
     builder: Callable[..., Callable[[int], Workload]] = workload_spec.load_builder()
+    if workload_spec is own.SPEC:
+        builder = partial(builder, worker_of_rank=worker_of_rank or range(size))
     return builder(resolve(settings), own_settings, seed=seed, size=size)

@@ -60,6 +60,8 @@ class Workload(ABC):
     name: str
     metrics: tuple[Metric, ...]
     """The metrics of the workload's `WorkloadSpec`, possibly with their `definition` filled in."""
+    model_metrics: tuple[Metric, ...] = ()
+    """Those of the `metrics` that `measure_model` computes, in place of `measure`."""
     sample_noun: str
     """The plural noun for the samples, as in the workload's `WorkloadSpec`."""
     num_train_samples: int
@@ -68,6 +70,8 @@ class Workload(ABC):
     """The number of validation samples of all ranks together."""
     shard_sizes: list[int]
     """The number of training samples of each rank."""
+    shards_are_for: Sequence[int] | None = None
+    """The worker of each rank, if the shards were built for these workers and suit no others."""
     class_counts: Mapping[int, np.ndarray] | None = None
     """If the shards are non-IID, their `partition.count_classes`, which a run shows at its start."""
     reshuffles_shards: bool | None = None
@@ -194,9 +198,9 @@ class Workload(ABC):
             self._scores_common_rows = False
 
     def scored_train_batches(self) -> Iterator[Batch]:
-        """Yields the samples of this rank's shard on which the training error is measured, without augmentation.
+        """Yields the samples of this rank's shard on which the consensus model is scored, without augmentation.
 
-        A workload that does not classify yields none. See `scored_train_rows`.
+        A workload for which that would be too slow yields none. See `scored_train_rows`.
         """
         return iter(())
 
@@ -220,6 +224,10 @@ class Workload(ABC):
     @abstractmethod
     def measure(self, sums: Mapping[str, float]) -> dict[str, float]:
         """Computes `validation_loss` and every metric from the totals of `score`, or returns {} without samples."""
+
+    def measure_model(self, model: nn.Module) -> dict[str, float]:
+        """Computes the `model_metrics` of a whole model. Only rank 0 calls it, and it may raise a ValueError."""
+        return {}
 
     @abstractmethod
     def samples(self, model: nn.Module, batch: Batch, num_samples: int) -> Samples | None:

@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar, Literal
 
-from pushreduce.settings.section import OnlyWith, Section
+from pushreduce.settings.section import OnlyWith, Section, SettingsError
+from pushreduce.settings.spelling import is_python_file
 
 
 @dataclass(frozen=True)
@@ -39,10 +40,11 @@ class DataSettings(Section):
     label_smoothing: float = 0.0
     """Fraction of the target probability that the training loss spreads evenly over all classes (Szegedy et al. 2016).
     """
-    shards: Literal["iid", "reshuffled", "dirichlet"] = "iid"
+    shards: Literal["iid", "reshuffled", "dirichlet", "own"] = "iid"
     """How the training samples are partitioned over the ranks. iid assigns them uniformly at random, once. reshuffled
     does so in every epoch, like torch's DistributedSampler. dirichlet is non-IID and draws each rank's class
-    distribution from a Dirichlet distribution (see --dirichlet-alpha).
+    distribution from a Dirichlet distribution (see --dirichlet-alpha). own takes the shards from build_shards() of
+    --dataset FILE.py, and is the default if the file has that function.
     """
     dirichlet_alpha: float = 0.1
     """Concentration of the class distributions with --shards dirichlet. Smaller values give more skewed shards. Each
@@ -77,7 +79,13 @@ class DataSettings(Section):
     @property
     def has_like_shards(self) -> bool:
         """Whether the shards are IID and equally large."""
-        return self.shards != "dirichlet" and self.shard_proportions is None
+        return self.shards in ("iid", "reshuffled") and self.shard_proportions is None
+
+    def check(self) -> None:
+        if self.shards == "own" and not is_python_file(self.dataset):
+            raise SettingsError(
+                f"--shards own needs a --dataset FILE.py with build_shards(), not {self.dataset}: change one of them"
+            )
 
     def require_data_dir(self, remedy: str) -> None:
         """Raises ValueError if the directory of the data does not exist. `remedy` says how to get the data there."""

@@ -304,6 +304,8 @@ def _read_settings_file(given: Mapping[str, Any]) -> tuple[Path | None, Settings
     base = from_text(text, str(file))
     content = values_from_yaml(settings_class(), text, source=str(file), migrate=migrate_settings)
     stated = {name for section in content.values() if isinstance(section, dict) for name in section}
+    if "shards" not in stated and files.defines(given.get("dataset", base.data.dataset), "build_shards"):
+        base = with_values(base, {"shards": "own"})
     return file, many_ranks.with_limits(base, stated, given), stated
 
 

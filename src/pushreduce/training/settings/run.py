@@ -95,6 +95,11 @@ class Settings(Section):
         return getattr(self, workloads.spec(self.data.dataset).name, None)
 
     @property
+    def has_host_workers(self) -> bool:
+        """Whether the options make each host one worker."""
+        return self.worker == "host" or self.training.fsdp
+
+    @property
     def wants_own_pace(self) -> bool:
         """Whether --pace own is given."""
         return dict(leaves(self))["pace"] == "own"
@@ -176,7 +181,16 @@ class Settings(Section):
                 "epochs: shorten it or raise --epochs"
             )
 
+    def _refuse_own_shards(self, other_option: str) -> None:
+        """Refuses an option with which any rank may get any sample. The user may never have typed --shards own."""
+        if self.data.shards == "own":
+            raise SettingsError(
+                f"{other_option} would mix the shards from build_shards() of {self.data.dataset}: remove it, or give "
+                "--shards iid"
+            )
+
     def _check_global_batch(self) -> None:
+        self._refuse_own_shards("--global-batch-size")
         unsupported = {
             "--accumulation-steps": self.optimizer.accumulation_steps > 1,
             "--fsdp": self.training.fsdp,
@@ -190,6 +204,7 @@ class Settings(Section):
             )
 
     def _check_join(self) -> None:
+        self._refuse_own_shards("--join")
         if not self.chooses_settings and getattr(self.of_algorithm, "pace", None) != "own":
             remedy = "--pace own" if getattr(self.of_algorithm, "is_lean", False) else "--algorithm streaming"
             raise SettingsError(f"hosts can --join only Local SGD at their own pace: add {remedy}")

@@ -1,8 +1,11 @@
-"""A user's own model, data sets and loss, from the Python files of `--model` and `--dataset`."""
+"""A user's own model, data sets, loss, shards and metrics, from the Python files of `--model` and `--dataset`."""
 
 from pushreduce.settings.spelling import PYTHON_FILE
 from pushreduce.workloads import images
 from pushreduce.workloads.workload_spec import WorkloadSpec
+
+KEY_PREFIX = "own_"
+"""Starts the key of each metric of a file, so that none can take the place of another entry of a record."""
 
 SPEC = WorkloadSpec(
     name="own_files",

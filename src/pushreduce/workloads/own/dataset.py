@@ -25,14 +25,15 @@ _MAX_CLASSES = 1_000_000
 _SAMPLES_PER_READ = 64
 
 
-def open_own_data(settings: DataSettings) -> ImageDataset:
-    """Returns the data sets of the file `settings.dataset`. They have no classes unless each target is one integer.
+def open_own_data(settings: DataSettings, train_set: Any, validation_set: Any) -> ImageDataset:
+    """Returns a reader for the result of `build_datasets`. It has no classes unless each target is one integer.
 
     Raises:
         ValueError: The file has a mistake.
     """
     file = settings.dataset
-    train, validation = (OwnSplit(dataset, file) for dataset in _build_datasets(file, settings.data_dir))
+    train = OwnSplit(train_set, file)
+    validation = OwnSplit(validation_set, file)
     if train.has_classes != validation.has_classes:
         raise ValueError(f"only one data set of {file} has integer labels: give both the same kind of target")
     num_classes = int(max(train.labels.max(), validation.labels.max())) + 1 if train.has_classes else 0
@@ -43,7 +44,8 @@ def open_own_data(settings: DataSettings) -> ImageDataset:
         )
     if settings.shards == "dirichlet" and not train.has_classes:
         raise ValueError(
-            f"--shards dirichlet needs classes, but the targets of {file} are not single integers: remove that option"
+            f"--shards dirichlet needs classes, but the targets of {file} are not single integers: remove that option, "
+            "and define build_shards() for skewed shards"
         )
     if settings.num_loader_workers:
         train.prepare_for_loaders()
@@ -65,7 +67,8 @@ def open_own_data(settings: DataSettings) -> ImageDataset:
     )
 
 
-def _build_datasets(file: str, data_dir: str | None) -> tuple[Any, ...] | list[Any]:
+def build_datasets(file: str, data_dir: str | None) -> tuple[Any, ...] | list[Any]:
+    """Returns the file's training set and validation set, or raises ValueError."""
     with seeded_globally(files.DATA_SEED):
         built = files.call(file, "build_datasets", **({} if data_dir is None else {"data_dir": data_dir}))
     if data_dir and "data_dir" not in inspect.signature(files.module_of(file).build_datasets).parameters:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import inspect
 import os
+import symtable
+import warnings
 from functools import cache
 from pathlib import Path
 from types import ModuleType
@@ -46,6 +48,21 @@ def refuse_unnamed(settings: DataSettings) -> None:
 
 def _is_named(word: str) -> bool:
     return Path(os.path.abspath(word)) in _NAMED
+
+
+def defines(word: str, name: str) -> bool:
+    """Returns whether `word` is a file that defines or imports this name. It does not execute the file.
+
+    Executing it would import torch, and start whatever the file does, in every program that reads a command line.
+    """
+    if not is_python_file(word) or not _is_named(word):
+        return False
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            symbol = symtable.symtable(Path(word).read_bytes(), word, "exec").lookup(name)
+    except KeyError, OSError, SyntaxError, ValueError:  # Executing the file reports a mistake in it.
+        return False
+    return symbol.is_assigned() or symbol.is_imported()
 
 
 def module_of(word: str) -> ModuleType:

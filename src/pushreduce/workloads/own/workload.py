@@ -12,7 +12,9 @@ from torch import Tensor, nn
 
 from pushreduce.settings.spelling import is_python_file
 from pushreduce.settings.user_file import explaining
+from pushreduce.workloads import partition
 from pushreduce.workloads.batches import Batch, Request, load_batches
+from pushreduce.workloads.components.fingerprint import fingerprint_of
 from pushreduce.workloads.components.loss import at_least_float32
 from pushreduce.workloads.components.seeding import seeded_globally
 from pushreduce.workloads.images.dataset import ImageDataset
@@ -20,28 +22,78 @@ from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.images.workload import ImageClassification, open_images, partition_dataset
 from pushreduce.workloads.interface import ImageSamples
 from pushreduce.workloads.own import SPEC, files
-from pushreduce.workloads.own.dataset import open_own_data
+from pushreduce.workloads.own.dataset import build_datasets, open_own_data
+from pushreduce.workloads.own.metrics import OWN_LOSS, OwnMetrics
+from pushreduce.workloads.own.shards import OwnShards, build_own_shards
 from pushreduce.workloads.settings import DataSettings
-from pushreduce.workloads.workload_spec import Metric
-
-_OWN_LOSS = Metric("own_loss", "own loss", higher_is_better=False, form="{:.4g}")
-"""The validation loss as the metric of a run without classes."""
 
 
 def partition_own(
-    settings: DataSettings, own: ImageSettings | None, *, seed: int, size: int
+    settings: DataSettings, own: ImageSettings | None, *, seed: int, size: int, worker_of_rank: Sequence[int]
 ) -> Callable[[int], OwnWorkload]:
-    """Works like `partition_images`, if the model or the data set is a file."""
+    """Works like `partition_images`, if the model or the data set is a file. See `workload_of_rank`."""
     own = own or ImageSettings()
-    dataset = (
-        open_own_data(settings) if is_python_file(settings.dataset) else open_images(settings, own, seed)
+    _refuse_misplaced_functions(settings)
+    file = settings.dataset
+    if not is_python_file(file):
+        images = open_images(settings, own, seed)
+        shards, batch_size = partition_dataset(settings, images, seed=seed, size=size)
+        return lambda rank: OwnWorkload(settings, own, images, shards, batch_size, seed=seed, rank=rank)
+    train_set, validation_set = build_datasets(file, settings.data_dir)
+    dataset = open_own_data(settings, train_set, validation_set)
+    own_shards = own_metrics = None
+    if settings.shards == "own":
+        own_shards = build_own_shards(file, train_set, worker_of_rank, seed)
+        shards = own_shards.of_ranks
+        batch_size = partition.resolve_batch_size(settings.batch_size_per_rank, list(map(len, shards)))
+    else:
+        shards, batch_size = partition_dataset(settings, dataset, seed=seed, size=size)
+    if hasattr(files.module_of(file), "build_metrics"):
+        of_workers = own_shards.of_workers if own_shards else _of_workers(shards, worker_of_rank)
+        own_metrics = OwnMetrics(settings, train_set, validation_set, [shard.copy() for shard in of_workers])
+    return lambda rank: OwnWorkload(
+        settings,
+        own,
+        dataset,
+        shards,
+        batch_size,
+        seed=seed,
+        rank=rank,
+        own_shards=own_shards,
+        own_metrics=own_metrics,
     )
-    shards, batch_size = partition_dataset(settings, dataset, seed=seed, size=size)
-    return lambda rank: OwnWorkload(settings, own, dataset, shards, batch_size, seed=seed, rank=rank)
+
+
+def _of_workers(of_ranks: Sequence[np.ndarray], worker_of_rank: Sequence[int]) -> list[np.ndarray]:
+    parts: dict[int, list[np.ndarray]] = {}
+    for worker, shard in zip(worker_of_rank, of_ranks, strict=True):
+        parts.setdefault(worker, []).append(shard)
+    return [np.sort(np.concatenate(parts[worker])) for worker in sorted(parts)]
+
+
+def _refuse_misplaced_functions(settings: DataSettings) -> None:
+    """Raises ValueError if the model's file has a function that only the data set's file is asked for."""
+    if settings.model is None or not is_python_file(settings.model):
+        return
+    module = files.module_of(settings.model)
+    if hasattr(module, "build_datasets"):  # The functions then belong to that data.
+        return
+    for name in ("build_shards", "build_metrics"):
+        is_passed_on = is_python_file(settings.dataset) and hasattr(files.module_of(settings.dataset), name)
+        if hasattr(module, name) and not is_passed_on:
+            raise ValueError(
+                f"{name}() of {settings.model} would not be used: move it to a --dataset FILE.py, beside "
+                "build_datasets()"
+            )
 
 
 class OwnWorkload(ImageClassification):
-    """One rank's shard and model, with the files' loss if they have one. See the base class for the arguments."""
+    """One rank's shard and model, with the files' loss if they have one. See the base class for the other arguments.
+
+    Args:
+        own_shards: The origin of `shards`, if the data set's file has built them.
+        own_metrics: The metrics of the data set's file, if it has any.
+    """
 
     def __init__(
         self,
@@ -53,6 +105,8 @@ class OwnWorkload(ImageClassification):
         *,
         seed: int,
         rank: int,
+        own_shards: OwnShards | None = None,
+        own_metrics: OwnMetrics | None = None,
     ) -> None:
         super().__init__(settings, own, dataset, shards, batch_size, seed=seed, rank=rank)
         self._files = list(files.by_option(settings).values())
@@ -63,12 +117,34 @@ class OwnWorkload(ImageClassification):
         if self._own_loss is not None and settings.label_smoothing:
             raise ValueError("--label-smoothing has no effect on your own loss: remove one of them")
         if not self._class_names:
-            self.metrics = (_OWN_LOSS,)
+            self.metrics = (OWN_LOSS,)
             if self._own_loss is None:
                 raise ValueError(
                     f"the targets of {self.name} are not single integers, so they are not classes: make them so, or "
                     "define loss(outputs, targets)"
                 )
+        self._own_metrics = own_metrics
+        if own_metrics is not None:
+            self.model_metrics = own_metrics.declared
+            self.metrics = (*self.metrics, *self.model_metrics)
+        self._own_shards = own_shards
+        if own_shards is not None:
+            self.shards_are_for = own_shards.worker_of_rank
+            self.num_train_samples = sum(self.shard_sizes)  # The shards may overlap, or leave samples out.
+            if self._class_names:
+                self.class_counts = partition.count_classes(dataset.train.labels, shards)
+        elif is_python_file(self.name) and _hides_build_shards(self.name):
+            self.data_warnings = (
+                *self.data_warnings,
+                f"warning: build_shards() of {self.name} is not used, because it comes from `import *`: import it by "
+                "name, or add --shards own",
+            )
+
+    def build_on(self, device: torch.device, dtype: torch.dtype, precision: str) -> nn.Module:
+        model = super().build_on(device, dtype, precision)
+        if self._rank == 0:  # A mistake in a metric should not wait for the first evaluation.
+            self.measure_model(model)
+        return model
 
     def build_model(self) -> nn.Module:
         ends = Request(np.array([0, len(self._train) - 1]), None)
@@ -131,6 +207,10 @@ class OwnWorkload(ImageClassification):
 
     def describe_data(self) -> dict[str, int | str]:
         described = super().describe_data()
+        if self._own_shards is not None:
+            # The subject names the number of workers, so that a run can resume with another one.
+            shards = self._own_shards.of_workers
+            described[f"checksum of the {len(shards)} shards from build_shards()"] = fingerprint_of(shards)
         return {subject.replace("images", self.sample_noun): value for subject, value in described.items()}
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
@@ -166,11 +246,19 @@ class OwnWorkload(ImageClassification):
     def measure(self, sums: Mapping[str, float]) -> dict[str, float]:
         if self._class_names or not sums:
             return super().measure(sums)
-        return dict.fromkeys(("validation_loss", _OWN_LOSS.name), sums["loss_sum"] / sums["num_samples"])
+        return dict.fromkeys(("validation_loss", OWN_LOSS.name), sums["loss_sum"] / sums["num_samples"])
+
+    def measure_model(self, model: nn.Module) -> dict[str, float]:
+        return {} if self._own_metrics is None else self._own_metrics.measure(model)
 
     def samples(self, model: nn.Module, batch: Batch, num_samples: int) -> ImageSamples | None:
         are_images = len(self._image_shape) == 3 and self._image_shape[0] in (1, 3)
         return super().samples(model, batch, num_samples) if are_images and self._class_names else None
+
+
+def _hides_build_shards(file: str) -> bool:
+    """Returns whether the file has `build_shards`, although the command line could not see that in its text."""
+    return hasattr(files.module_of(file), "build_shards") and not files.defines(file, "build_shards")
 
 
 def _find_loss(words: Sequence[str]) -> Callable[[Any, Tensor], Tensor] | None:
