@@ -48,7 +48,7 @@ class LearningRate:
         self.is_limited = settings.learning_rate is None and global_batch_size > max_batch_size
         """Whether `max_batch_size` has lowered the rate."""
         scaled_to = min(global_batch_size, max_batch_size)
-        self.peak = settings.learning_rate or settings.base_lr * scaled_to / settings.reference_batch_size
+        self.peak = settings.peak_rate(scaled_to)
         # Compare the batch sizes and not the learning rates, because 0.1 * 96 / 96 > 0.1 in floating point.
         is_scaled_up = settings.learning_rate is None and scaled_to > settings.reference_batch_size
         self.start = settings.base_lr if is_scaled_up else 0.0
@@ -59,16 +59,12 @@ class LearningRate:
     @classmethod
     def of_run(cls, settings: Settings, workload: Workload, num_ranks: int) -> LearningRate:
         optimizer = settings.optimizer
-        of_one_rank = optimizer.samples_of_step(workload.batch_size_per_rank, 1)
-        num_counted = min(num_ranks, optimizer.lr_scaling_ranks or num_ranks)
         return cls(
             optimizer,
-            global_batch_size=optimizer.samples_of_step(workload.batch_size_per_rank, num_counted),
+            global_batch_size=optimizer.counted_batch_size(workload.batch_size_per_rank, num_ranks),
             num_train_samples=workload.num_train_samples,
             epochs=settings.training.epochs,
-            max_batch_size=max(
-                of_one_rank, (optimizer.max_lr_scaling or math.inf) * optimizer.reference_batch_size
-            ),
+            max_batch_size=optimizer.max_scaled_batch_size(workload.batch_size_per_rank),
         )
 
     def __call__(self, samples: int) -> float:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
@@ -71,8 +72,8 @@ class OptimizerSettings(Section):
     """The peak learning rate, which is used as it is, in place of --base-lr and its scaling."""
     # The parser fills this in, and programs rely on `parse([])` being equal to the default settings.
     max_lr_scaling: float | None = field(default=None, compare=False)
-    """Further ranks do not raise the learning rate above this multiple of --base-lr. A new run has 1, or 0.5 on digits,
-    or its recipe's value. It has no limit if you give --base-lr.
+    """Further ranks do not raise the learning rate above this multiple of --base-lr. A new run has 1, or 0.25 on
+    digits, or its recipe's value. It has no limit if you give --base-lr.
     """
 
     INTERVALS: ClassVar[dict[str, str]] = {
@@ -111,6 +112,19 @@ class OptimizerSettings(Section):
     def samples_of_step(self, batch_size_per_rank: int, num_ranks: int) -> int:
         """Returns the samples that `num_ranks` ranks together train on in a step."""
         return self.global_batch_size or batch_size_per_rank * self.accumulation_steps * num_ranks
+
+    def counted_batch_size(self, batch_size_per_rank: int, num_ranks: int) -> int:
+        """Returns the samples in a step of those ranks that count for the learning rate."""
+        return self.samples_of_step(batch_size_per_rank, min(num_ranks, self.lr_scaling_ranks or num_ranks))
+
+    def max_scaled_batch_size(self, batch_size_per_rank: int) -> float:
+        """Returns the largest global batch to which the learning rate is scaled."""
+        limit = (self.max_lr_scaling or math.inf) * self.reference_batch_size
+        return max(self.samples_of_step(batch_size_per_rank, 1), limit)
+
+    def peak_rate(self, scaled_batch_size: float) -> float:
+        """Returns the learning rate at the end of the warm-up, if --base-lr is scaled to this global batch."""
+        return self.learning_rate or self.base_lr * scaled_batch_size / self.reference_batch_size
 
     def check(self) -> None:
         if self.weight_decay == 0 and not self.decay_norms_and_biases:
