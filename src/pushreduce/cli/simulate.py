@@ -42,15 +42,23 @@ class _Options(Section):
     step time unless --emulated-step-seconds does. With --resume, the default is the run's own cluster.
     Otherwise it has links of 10 Gbit/s, a latency of 50 us and no overheads.
     """
+    straggler_slowness: float | None = field(default=None, metadata={"metavar": "FACTOR"})
+    """Let the last rank take this many times as long to compute a step. It replaces that rank's factor in
+    --emulated-rank-slowness or in the cluster file.
+    """
 
-    INTERVALS: ClassVar[dict[str, str]] = {"num_workers": "[1, inf)", "ranks_per_host": "[1, inf)"}
+    INTERVALS: ClassVar[dict[str, str]] = {
+        "num_workers": "[1, inf)",
+        "ranks_per_host": "[1, inf)",
+        "straggler_slowness": EmulationSettings.INTERVALS["emulated_rank_slowness"],
+    }
 
 
 def build_parser() -> Parser:
     """Returns the parser of the options before `--`."""
     parser = Parser(
         "pushreduce simulate",
-        usage="%(prog)s [--num-workers N] [--ranks-per-host R] [--cluster FILE] -- [TRAINING OPTIONS]",
+        usage="%(prog)s [--num-workers N] [--cluster FILE] [OPTIONS] -- [TRAINING OPTIONS]",
         description=__doc__,
     )
     add_options(parser, _Options())
@@ -108,7 +116,19 @@ def parse(arguments: list[str]) -> tuple[Settings, ClusterModel]:
             model.step_seconds * _batches_per_step(settings), model.step_jitter, model.rank_slowness
         )
         settings = replace(settings, emulation=emulation)
+    if own.straggler_slowness is not None:
+        emulation = _with_straggler(settings.emulation, own.straggler_slowness, model.num_ranks)
+        settings = replace(settings, emulation=emulation)
     return settings, model
+
+
+def _with_straggler(emulation: EmulationSettings, slowness: float, num_ranks: int) -> EmulationSettings:
+    if emulation.emulated_step_seconds == 0:
+        raise SettingsError(
+            "a straggler needs steps that take time: give the cluster `step_seconds`, or add --emulated-step-seconds"
+        )
+    *others, _ = emulation.emulated_rank_slowness or (1.0,) * num_ranks
+    return replace(emulation, emulated_rank_slowness=(*others, slowness))
 
 
 def _batches_per_step(settings: Settings) -> float:
