@@ -253,6 +253,7 @@ def run_rank(
                 ended=ended,
                 start_command=start_command,
                 num_skipped_files=num_skipped,
+                peak_learning_rate=loop.learning_rate.peak,
                 commit=environment["commit"],
                 time_stretch=environment["time_stretch"],
                 **whole_job,

@@ -30,9 +30,10 @@ RESULTS = (
     ("blocked_ms_mean", "blocked ms", "{:.2f}"),
     ("samples_per_second", "samples/s", "{:,.0f}"),
     ("training_error_percent", "training error %", "{:.2f}"),
-    ("training_loss", "training loss, last epoch", "{:.4f}"),
+    ("consensus_training_loss", "training loss, consensus model", "{:.4f}"),
+    ("training_loss", "workers' own loss, last epoch", "{:.4f}"),
     ("consensus_distance_mean", "mean consensus distance", "{:.3g}"),
-    ("consensus_distance_updates_mean", "mean consensus distance, updates", "{:.3g}"),
+    ("consensus_distance_updates_mean", "the same / mean update", "{:.3g}"),
     ("megabytes_sent", "MB sent by a worker", "{:,.1f}"),
     ("wall_seconds", "training time s", "{:.1f}"),
 )

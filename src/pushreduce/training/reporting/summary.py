@@ -58,7 +58,8 @@ def summarise(
         - From the last evaluation: `validation_loss`, `consensus_distance`, `consensus_distance_updates` (the distance
           divided by the norm of one mean update), the workload's metrics, and the algorithm's quantities (`<name>_mean`
           for a distribution). `headline` has the name, value and direction of the first metric.
-        - `consensus_distance_mean` and `consensus_distance_updates_mean` over all evaluations.
+        - `consensus_distance_mean` and `consensus_distance_updates_mean`, which `mean_distances` defines.
+        - `consensus_training_loss`, the loss of the last evaluation's model on some of the training samples.
         - `training_loss`, the workers' mean loss in the last epoch, and `bytes_sent_per_worker` in the whole run.
         - `first_training_loss`, the ranks' mean loss in the run's first step, and `has_learnt`, which says whether
           `validation_loss` is clearly lower. The fact `validation_loss_before` takes the place of the first loss.
@@ -127,8 +128,20 @@ def _whole_run_entries(windows: Sequence[Record]) -> Summary:
     }
 
 
-def _mean_distances(evaluations: Sequence[Record]) -> Summary:
-    """Returns the mean consensus distance, also in mean updates. The tiny last ones would rule a mean of ratios."""
+def during_training(evaluations: Sequence[Record]) -> Sequence[Record]:
+    """Returns a run's evaluations without the last, unless that is the only one.
+
+    The last follows the final drain, so its consensus distance is not that between two steps.
+    """
+    return evaluations[:-1] or evaluations
+
+
+def mean_distances(evaluations: Sequence[Record]) -> Summary:
+    """Returns the mean consensus distance `during_training`, and that mean divided by the mean length of an update.
+
+    A mean of each evaluation's ratio would be ruled by the last ones, whose updates are tiny.
+    """
+    evaluations = during_training(evaluations)
     distances = [
         each["consensus_distance"] for each in evaluations if each.get("consensus_distance") is not None
     ]
@@ -185,7 +198,7 @@ def _evaluation_entries(rank: _RankTimings) -> Summary:
         "validation_loss": evaluation.get("validation_loss"),
         "consensus_distance": evaluation.get("consensus_distance"),
         "consensus_distance_updates": evaluation.get("consensus_distance_updates"),
-        **_mean_distances(rank.evaluations),
+        **mean_distances(rank.evaluations),
         "consensus_training_loss": evaluation.get("consensus_training_loss"),
         "training_error_percent": evaluation.get("training_error_percent"),
         **shown,
@@ -279,6 +292,7 @@ _ROWS = (
     ("validation_loss", "validation loss", "{:.4f}"),
     ("validation_loss_before", "  before training", "{:.4f}"),
     ("training_error_percent", "training error", "{:.2f} %"),
+    ("consensus_training_loss", "training loss of the final model", "{:.4f}"),
     ("training_loss", "training loss of the last epoch", "{:.4f}"),
     ("first_training_loss", "training loss of the first step", "{:.4f}"),
     ("consensus_distance_updates_mean", "consensus distance", "{:.3g} updates"),

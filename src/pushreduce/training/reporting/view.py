@@ -140,6 +140,9 @@ class RunView:
             hparams |= {
                 prefix + name: value for name, value in section.items() if applying.get(name) is not None
             }
+        if (rate := final_metrics.get("peak_learning_rate")) is not None:
+            # TensorBoard opens with only five columns, in the order of their names, where capitals come first.
+            hparams["Peak learning rate"] = rate
         numbers = {
             name: value
             for name, value in final_metrics.items()

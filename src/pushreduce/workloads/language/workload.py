@@ -170,6 +170,10 @@ class LanguageModelling(Workload):
         requests = requests_in_order(rows, self.batch_size_per_rank)
         return load_batches(self._validation, requests, 0, set())
 
+    def scored_train_batches(self) -> Iterator[Batch]:
+        requests = requests_in_order(self.scored_train_rows(self._rank), self.batch_size_per_rank)
+        return load_batches(self._train, requests, 0, set())
+
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         return _loss(model, batch, label_smoothing=self._label_smoothing)
 

@@ -96,11 +96,17 @@ def test_results_are_those_of_the_last_evaluation_and_totals_those_of_the_last_r
         0.05,
     )
     assert summary["headline"] == {"name": "top1_percent", "value": 40, "higher_is_better": True}
-    assert summary["consensus_distance_updates_mean"] == pytest.approx(1.5)
     assert summary["training_loss"] == pytest.approx(sum(1 / step for step in range(31, 41)) / 10)
     assert summary["bytes_sent_per_worker"] == 40_000
     assert summary["wall_seconds"] == records[-1]["wall_seconds"]
     assert (summary["samples"], summary["epochs"], summary["steps_per_rank"]) == (128 * 40, 4, [40])
+
+
+def test_the_mean_consensus_distance_leaves_out_the_evaluation_after_the_drain() -> None:
+    summary = summarise(make_run(60, evaluate_every=20))
+    assert summary["consensus_distance_mean"] == pytest.approx((0.1 + 0.05) / 2)
+    assert summary["consensus_distance_updates_mean"] == pytest.approx(1.5)
+    assert summarise(make_run(20, evaluate_every=20))["consensus_distance_mean"] == 0.1
 
 
 def test_rare_waiting_shows_in_the_mean_and_means_add_up() -> None:
