@@ -36,7 +36,8 @@ from pushreduce.cli.entry import clean_exit
 from pushreduce.sweep import results
 from pushreduce.sweep import table as tables
 from pushreduce.sweep.curves import draw_curves
-from pushreduce.sweep.plan import Plan, Run, make_plan, read_content
+from pushreduce.sweep.file import read_sweep_file
+from pushreduce.sweep.plan import Plan, Run, make_plan
 from pushreduce.sweep.results import Row
 from pushreduce.training.settings.run import load
 from pushreduce.workloads.workload_spec import Metric
@@ -79,10 +80,8 @@ def read_plan(experiment: Path) -> Plan:
                 f"{experiment} has no {name} or is outside experiments/: name an experiment's directory, or use "
                 "`pushreduce sweep`"
             )
-    content = read_content(path := experiment / "runs.yaml")
-    if isinstance(content, dict):
-        content.pop(KNOWN_TO_PLAN, None)
-    return replace(make_plan(content, path, own_results.folder_of(experiment)), working_directory=Path.cwd())
+    file = read_sweep_file(experiment / "runs.yaml", ignored_keys=[KNOWN_TO_PLAN])
+    return replace(make_plan(file, own_results.folder_of(experiment)), working_directory=Path.cwd())
 
 
 def compute(plan: Plan, chosen: Sequence[Run], arguments: argparse.Namespace) -> None:

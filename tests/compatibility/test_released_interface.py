@@ -15,6 +15,7 @@ from stopped_jobs import SMALL
 from stored import PROMISED, RELEASE_NAMES, RELEASES, interface_of
 
 from pushreduce.simulation.plan_view import CSV_FIELDS
+from pushreduce.sweep.file import read_sweep_file
 from pushreduce.sweep.plan import make_plan
 from pushreduce.sweep.results import rows_of
 from pushreduce.training.reporting.comparison import read_settings
@@ -116,7 +117,9 @@ def test_a_new_run_writes_all_promised_output_keys(run: str, simulate, tmp_path:
     written["TensorBoard tags"] = [tag.replace("per host/", "hosts/") for tag in written["TensorBoard tags"]]
     written["TensorBoard tags"].append("_hparams_/experiment")  # It hid the columns of other runs.
     applying = {name for name, value in read_settings(tmp_path).items() if value is not None}
-    assert {key.rpartition(".")[2] for key in written["TensorBoard hyperparameters"]} == applying
+    first, *others = sorted(written["TensorBoard hyperparameters"])
+    assert first == "Peak learning rate"
+    assert {key.rpartition(".")[2] for key in others} == applying
     for release in PROMISED:
         by_output = dict(interface_of(release)["output_keys"][run])
         by_output["TensorBoard hyperparameters"] = [
@@ -135,7 +138,8 @@ def test_a_plan_has_all_promised_columns(release: str) -> None:
 
 @pytest.mark.parametrize("release", slow_except(RELEASE_NAMES, RELEASE_NAMES[0], RELEASE_NAMES[-1]))
 def test_a_stored_run_fills_the_row_of_a_sweep(release: str, runs_of, tmp_path: Path) -> None:
-    plan = make_plan({"num_ranks": 2, "target": 0}, tmp_path / "sweep.yaml", tmp_path)
+    (tmp_path / "sweep.yaml").write_text("{num_ranks: 2, target: 0}")
+    plan = make_plan(read_sweep_file(tmp_path / "sweep.yaml"), tmp_path)
     shutil.copytree(runs_of(release) / "lasgd", plan.runs[0].path)
     (row,) = rows_of(plan)
     assert [name for name, value in row.items() if value in (None, "")] == ["group"]

@@ -17,8 +17,8 @@ from typing import Any
 
 from experiments.harness.experiment import KNOWN_TO_PLAN, read_results
 from pushreduce import algorithms
+from pushreduce.settings import yaml_text
 from pushreduce.simulation.planning import variants
-from pushreduce.sweep.plan import read_content
 from pushreduce.sweep.table import has_finished
 from pushreduce.training.reporting.intervals import half_width_95
 from pushreduce.training.settings.command_line import parse
@@ -46,7 +46,7 @@ def measured_accuracies(experiments: Path) -> str:
 
 def _rows(experiment: Path) -> Iterator[tuple[Any, ...]]:
     """Yields the rows of one experiment, without its name."""
-    plan = read_content(experiment / "runs.yaml")
+    plan = yaml_text.parse((experiment / "runs.yaml").read_text())
     if not plan.get(KNOWN_TO_PLAN):
         return
     results = read_results(experiment)

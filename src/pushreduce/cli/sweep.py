@@ -8,8 +8,8 @@
       LASGD: --algorithm lasgd
       SGP: {options: --algorithm sgp, grid: {tau: [0, 1]}}
 
-After Ctrl-C or SIGTERM, the same command resumes. A run that diverges is a row of the results. The exit code is 2 if
-the file has a mistake or a run has failed. Paths in the file are relative to it.
+After Ctrl-C or SIGTERM, the same command trains what is missing. A run that diverges is a row of the results. The exit
+code is 2 if the file has a mistake or a run has failed. Paths in the file are relative to it.
 
 keys of the file:
   options         the options of `pushreduce train` that all runs share
@@ -22,19 +22,23 @@ keys of the file:
   launcher        mpirun (the default), horovodrun or torchrun, with any of its options, for real ranks
   num_ranks       the number of ranks of a run
   baseline        a variant, to which the table shows the differences at equal seeds
-  target          a value of the metric, such as 95 for top-1, to which the table shows the time
+  metric          the name of the metric by which the runs are compared (default: the first, such as top-1)
+  target          a value of that metric, such as 95 for top-1, to which the table and a figure show the time
+  straggler_slowness
+                  the factor on the step time of the last simulated rank
 
-A variant or a group can also be a mapping with options, grid, cluster, num_ranks, num_hosts and ranks_per_host.
+A variant or a group can also be a mapping with options, grid, cluster, num_ranks, num_hosts, ranks_per_host and
+straggler_slowness. A grid may list the last five beside options.
 """
 
 from __future__ import annotations
 
 import argparse
 import multiprocessing
-import shutil
 from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import chdir
+from functools import cache, partial
 from pathlib import Path
 
 from pushreduce import workloads
@@ -42,13 +46,14 @@ from pushreduce.cli import simulate
 from pushreduce.cli.entry import clean_exit
 from pushreduce.settings.command_line import Parser
 from pushreduce.settings.error_text import in_one_line
+from pushreduce.settings.spelling import is_python_file
 from pushreduce.settings.tables import text_table
-from pushreduce.sweep import processes, results, table
+from pushreduce.sweep import processes, results, table, used_settings
 from pushreduce.sweep.definitions import Definition
-from pushreduce.sweep.plan import Plan, Run, make_plan, read_content
-from pushreduce.training.reporting.metrics import RunMetadata
-from pushreduce.training.reporting.summary import read_summary
+from pushreduce.sweep.file import read_sweep_file
+from pushreduce.sweep.plan import Plan, Run, make_plan
 from pushreduce.training.settings import command_line
+from pushreduce.workloads.settings import DataSettings
 from pushreduce.workloads.workload_spec import Metric
 
 
@@ -96,7 +101,7 @@ def main() -> None:
     given = build_parser().parse_args()
     with clean_exit("error"):
         folder = given.output or given.file.parent / "runs" / given.file.stem
-        plan = make_plan(read_content(given.file), given.file, folder)
+        plan = make_plan(read_sweep_file(given.file), folder)
         chosen = plan.choose(given.groups, given.variants, given.seeds)
         sweep(plan, chosen, num_jobs=given.jobs, replaces_changed=given.replace_changed, report=_report)
 
@@ -120,10 +125,7 @@ def sweep(
     """
     if num_jobs < 1:
         raise ValueError(f"--jobs {num_jobs} would train nothing: give 1 or more")
-    definitions = _check(plan)
-    headline, *others = {each.headline.name: each.headline for each in definitions.values()}.values()
-    if others:
-        raise ValueError(f"{headline.title} and {others[0].title} cannot be compared: make a sweep for each")
+    definitions, headline = _check(plan)
     changed = {run: name for run in plan.runs if (name := definitions[run].change_since_start(run))}
     if changed and not replaces_changed:
         run, name = next(iter(changed.items()))
@@ -138,22 +140,22 @@ def sweep(
         )
     plan.folder.mkdir(parents=True, exist_ok=True)
     for run in changed:
-        shutil.rmtree(run.path)
+        processes.discard(run)
     missing = {run: definitions[run] for run in chosen if results.status_of(run) == results.UNFINISHED}
     print(f"{len(missing)} of {len(chosen)} runs are left to train in {plan.folder}", flush=True)
     try:
         failures = processes.train(missing, plan.working_directory, num_jobs)
     finally:
         # The workload of a user's own data knows its metric only once it has been built.
-        if finished := next((run for run in plan.runs if results.status_of(run) == results.FINISHED), None):
-            headline = RunMetadata.from_json(read_summary(finished.path)["declared"]).headline
+        if metrics := results.metrics_of(plan):
+            headline = plan.headline_among(metrics)
         report(plan, headline)
     if failures:
         raise ValueError(f"{failures[0]}; the same command tries the failed runs ({len(failures)}) again")
 
 
-def _check(plan: Plan) -> dict[Run, Definition]:
-    """Returns the definition of each run, or raises ValueError for the first one whose options are wrong."""
+def _check(plan: Plan) -> tuple[dict[Run, Definition], Metric]:
+    """Returns the definition of each run and the headline metric, or raises ValueError for the first mistake."""
     # Plug-ins register their names and options for a whole process, and two versions of one would clash.
     by_plugins: dict[frozenset[str], list[Run]] = {}
     first_seed = plan.runs[0].seed
@@ -161,26 +163,47 @@ def _check(plan: Plan) -> dict[Run, Definition]:
         if run.seed == first_seed:
             files = frozenset(word for word in run.options if ".py" in word)
             by_plugins.setdefault(files, []).append(run)
-    found: dict[tuple[str, str], Definition] = {}
+    define = partial(_define, opens_own_data=plan.file.metric is not None or plan.file.is_target_in_percent)
+    found: dict[Run, tuple[Definition, tuple[Metric, ...]]] = {}
     for runs in by_plugins.values():
         with (
             chdir(plan.working_directory),
             ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool,
         ):
-            found |= {run.key[:2]: each for run, each in zip(runs, pool.map(_define, runs), strict=True)}
-    return {run: found[run.key[:2]] for run in plan.runs}
+            found |= zip(runs, pool.map(define, runs), strict=True)
+    headlines = {run: plan.headline_among(metrics) for run, (_, metrics) in found.items()}
+    headline = headlines[plan.runs[0]]
+    for run, other in headlines.items():
+        if other.name != headline.name:
+            raise run.origin.place.error(
+                f"{headline.title} and {other.title} cannot be compared: make a sweep for each"
+            )
+    by_line = {(run.group, run.variant): definition for run, (definition, _) in found.items()}
+    return {run: by_line[run.group, run.variant] for run in plan.runs}, headline
 
 
-def _define(run: Run) -> Definition:
+def _define(run: Run, *, opens_own_data: bool) -> tuple[Definition, tuple[Metric, ...]]:
+    """Returns a run's definition and metrics. Those of a user's file are right only with `opens_own_data`."""
     command, *arguments = run.arguments
     try:
         settings = simulate.parse(arguments)[0] if command == "simulate" else command_line.parse(arguments)
-        workloads.spec(settings.data.dataset).check_paths(settings.data, settings.of_workload)
-        return Definition.of(run, settings)
+        data = settings.data
+        spec = workloads.spec(data.dataset)
+        spec.check_paths(data, settings.of_workload)
+        metrics = spec.metrics
+        if opens_own_data and is_python_file(data.dataset):
+            plain = DataSettings(dataset=data.dataset, data_dir=data.data_dir, model=data.model)
+            metrics = _own_metrics(plain)
+        return Definition.of(run, settings), metrics
     except (ValueError, OSError) as error:
-        raise ValueError(
-            f"{': '.join(filter(None, [run.group, run.variant]))}: {in_one_line(error)}"
-        ) from error
+        message = in_one_line(error)
+        raise run.origin.place_of(message).error(f"{run.title}: {message}") from error
+
+
+@cache
+def _own_metrics(settings: DataSettings) -> tuple[Metric, ...]:
+    """Returns the metrics of a user's data set. It has to build that, which may take long."""
+    return workloads.build_workload(settings, seed=0, rank=0, size=1).metrics
 
 
 def _report(plan: Plan, headline: Metric) -> None:
@@ -191,9 +214,14 @@ def _report(plan: Plan, headline: Metric) -> None:
     results.write_csv(plan.folder / "results.csv", rows)
     headline_columns = table.headline_columns(rows, headline, plan.baseline)
     times = table.time_columns(plan.clock, headline, plan.target)
-    whole = table.cells(rows, [*headline_columns, *times, *table.further_columns(rows)])
-    (plan.folder / "results.md").write_text(table.markdown(whole), encoding="utf-8")
+    other_metrics = [metric for metric in results.metrics_of(plan) if metric.name != headline.name]
+    further = table.further_columns(rows, other_metrics)
+    used = table.used_columns(rows, used_settings.USED_SETTINGS)
+    unasked = used_settings.unasked_differences(plan.runs, rows)
+    note = used_settings.note_on(unasked)
+    whole = table.cells(rows, [*headline_columns, *times, *further, *used])
+    (plan.folder / "results.md").write_text(table.markdown(whole) + note, encoding="utf-8")
     draw_curves(plan, headline)
-    lines = table.cells(rows, [headline_columns[0], *times])
+    lines = table.cells(rows, [headline_columns[0], *times, *table.used_columns(rows, unasked)])
     print("\n" + text_table(lines, justify="left"))
-    print(f"{table.footnote(lines)}\nThe whole table, results.csv and the figures are in {plan.folder}")
+    print(f"{table.footnote(lines)}{note}\nThe whole table, results.csv and the figures are in {plan.folder}")

@@ -75,6 +75,13 @@ def load_values(dataclass: type, path: Path, *, kind: str, migrate: Migration | 
     return values_from_yaml(dataclass, read_text(path, kind), source=str(path), migrate=migrate)
 
 
+def load_nodes(path: Path, *, kind: str) -> yaml.Node | None:
+    """Returns the result of `yaml_text.parse_nodes` for a file. It raises SettingsError as `load_values` does."""
+    text = read_text(path, kind)
+    with _naming(str(path)):
+        return yaml_text.parse_nodes(text)
+
+
 def values_from_yaml(dataclass: type, text: str, *, source: str, migrate: Migration | None = None) -> Any:
     """Returns the unchecked content of a YAML text, as `load_values` does for a file."""
     with _naming(source):

@@ -30,13 +30,29 @@ def parse(text: str) -> Any:
     Raises:
         yaml.YAMLError: if the text is not valid YAML, repeats a key or exceeds a limit.
     """
+    return _read(text)[1]
+
+
+def parse_nodes(text: str) -> yaml.Node | None:
+    """Returns the root of a document that `parse` accepts. Its nodes know their lines, and their text as written."""
+    return _read(text)[0]
+
+
+def value_of(node: yaml.Node) -> Any:
+    """Returns the plain value of a node from `parse_nodes`."""
+    return _Loader("").construct_document(node)
+
+
+def _read(text: str) -> tuple[yaml.Node | None, Any]:
     if len(text) > MAX_BYTES:
         raise yaml.YAMLError(f"the text is larger than the limit of {MAX_BYTES // 1024} KiB: shorten it")
     # Text from a web page may have a no-break space after a name. After a backslash, a quoted value continues.
     text = re.sub(r"(?m)(?<!\\\n)^( *[\w-]+:)\xa0", r"\1 ", text)
     # This is safe, because _Loader is yaml's SafeLoader with a different table of scalars.
+    loader = _Loader(text)
     try:
-        return yaml.load(text, Loader=_Loader)
+        root = loader.get_single_node()
+        return root, None if root is None else loader.construct_document(root)
     except TypeError as error:  # An example is `!!set [a]`.
         raise yaml.YAMLError("a tag is not valid: remove it") from error
 

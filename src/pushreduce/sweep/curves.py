@@ -1,135 +1,177 @@
-"""Draws the mean learning curves of a sweep, by epoch and by time, with a band for the range of the seeds."""
+"""Draws the mean learning curves of a sweep, by epoch, time and bytes, with a band for the range of the seeds."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from functools import partial
 from itertools import batched
-from typing import Any
+from typing import NamedTuple
 
-import matplotlib
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.lines import Line2D
-from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter, StrMethodFormatter
+from matplotlib.ticker import MaxNLocator
 
+from pushreduce.sweep import figure_style
 from pushreduce.sweep.plan import Plan, Run
-from pushreduce.sweep.results import DIVERGED, FINISHED, records_of, status_of
-from pushreduce.training.reporting.curves import COLOURS, STYLE
+from pushreduce.sweep.results import DIVERGED, FINISHED, metrics_of, records_of, status_of
+from pushreduce.sweep.target_figure import draw_time_to_target
 from pushreduce.training.reporting.metrics import Record
+from pushreduce.training.reporting.summary import during_training
+from pushreduce.workloads.own import KEY_PREFIX
 from pushreduce.workloads.workload_spec import Metric
 
-# Publishers refuse the Type 3 fonts that are matplotlib's default. A dollar sign in a name is not a formula.
-_STYLE: dict[Any, Any] = STYLE | {"pdf.fonttype": 42, "text.parse_math": False, "lines.linewidth": 1.3}
-_DASHES: tuple[Any, ...] = ("-", "--", "-.", ":", (0, (5, 1, 1, 1, 1, 1)))
-_WIDTH_INCHES = 6.75
-"""The width of the text in a paper with two columns."""
-_MAX_PIXELS = 20_000
+_EPOCH, _SECONDS, _BYTES = range(3)
+"""The first rows of a curve. Its last row has the values."""
 _MAX_LOSS_POINTS = 60
-_MAX_MARKED_POINTS = 12
+
+
+class _Chart(NamedTuple):
+    """The description of one figure."""
+
+    name: str
+    key: str
+    """The entry of the records that it shows."""
+    label: str
+    may_be_logarithmic: bool = True
+    target: float | None = None
+    x_rows: tuple[int, ...] = (_EPOCH, _SECONDS)
+    """The rows of a curve against which it is drawn, side by side."""
 
 
 def draw_curves(plan: Plan, headline: Metric) -> None:
-    """Writes metric, validation_loss and training_loss as PDF and PNG. It removes a figure that has no curve."""
+    """Writes all figures of a sweep as PDF and PNG. It removes a figure that has no curve."""
     records = {run: records_of(run) for run in plan.runs if status_of(run) == FINISHED}
-    figures = (
-        ("metric", headline.name, headline.axis, plan.target),
-        ("validation_loss", "validation_loss", "validation loss", None),
-        ("training_loss", "loss", "training loss of the workers' own models", None),
-    )
-    for stem, name, label, target in figures:
-        files = [plan.folder / f"{stem}.{suffix}" for suffix in ("pdf", "png")]
-        for file in files:
-            file.unlink(missing_ok=True)
-        curves = {run: curve for run, own in records.items() if (curve := _curve(own, name)).size}
+    for pattern in (f"{KEY_PREFIX}*", headline.name):  # An earlier sweep may have had other metrics.
+        figure_style.remove_figures(plan.folder, pattern)
+    for chart in _charts(headline, metrics_of(plan), plan.target):
+        figure_style.remove_figures(plan.folder, chart.name)
+        curves = {run: curve for run, own in records.items() if (curve := _curve(own, chart.key)).size}
+        if _BYTES in chart.x_rows and not any(curve[_BYTES].any() for curve in curves.values()):
+            continue
         if curves:
-            with matplotlib.rc_context(_STYLE):
-                figure = _figure(
-                    plan.runs, curves, label, plan.clock, target, is_logarithmic=stem != "metric"
-                )
-                for file in files:
-                    figure.savefig(file, dpi=min(300, _MAX_PIXELS / figure.get_figheight()))
+            figure_style.save_figure(plan.folder, chart.name, partial(_figure, plan, curves, chart))
+    draw_time_to_target(plan, headline, records)
+
+
+def _charts(headline: Metric, metrics: Sequence[Metric], target: float | None) -> list[_Chart]:
+    def of_metric(metric: Metric) -> _Chart:
+        return _Chart(metric.name, metric.name, metric.axis, not metric.higher_is_better)
+
+    main = of_metric(headline)._replace(name="metric", target=target)
+    return [
+        main,
+        main._replace(name="metric_by_bytes", x_rows=(_BYTES,)),
+        *(of_metric(metric) for metric in metrics if metric.name != headline.name),
+        _Chart("validation_loss", "validation_loss", "validation loss"),
+        _Chart("training_loss", "consensus_training_loss", "training loss of the consensus model"),
+        _Chart("workers_loss", "loss", "training loss of the workers' own models"),
+        _Chart("consensus_distance", "consensus_distance", "consensus distance (L2)"),
+    ]
 
 
 def mean_curve(curves: Sequence[np.ndarray]) -> np.ndarray:
-    """Returns the rows epoch, mean seconds, mean, lowest and highest value.
+    """Returns the mean of each row of the seeds' curves, and then their lowest and their highest value.
 
     Args:
-        curves: the rows epoch, seconds and value of each seed. They are compared at the epochs of the longest one.
+        curves: for each seed, a row of epochs, any further rows, and a row of values. They are compared at the epochs
+            of the longest one.
     """
-    epochs = max(curves, key=lambda curve: curve.shape[1])[0]
-    seconds, values = (np.array([np.interp(epochs, each[0], each[row]) for each in curves]) for row in (1, 2))
-    return np.array([epochs, seconds.mean(0), values.mean(0), values.min(0), values.max(0)])
+    epochs = max(curves, key=lambda curve: curve.shape[1])[_EPOCH]
+    rows = np.array([[np.interp(epochs, curve[_EPOCH], row) for row in curve[1:]] for curve in curves])
+    values = rows[:, -1]
+    return np.array([epochs, *rows.mean(0), values.min(0), values.max(0)])
 
 
-def _curve(records: Sequence[Record], name: str) -> np.ndarray:
-    """Returns the rows epoch, seconds and value. The training loss is averaged over stretches of samples."""
-    kind = "pooled" if name == "loss" else "evaluation"
-    own = [record for record in records if record["kind"] == kind and record.get(name) is not None]
-    length = math.ceil(len(own) / _MAX_LOSS_POINTS) if own and kind == "pooled" else 1
+def _curve(records: Sequence[Record], key: str) -> np.ndarray:
+    """Returns the rows epoch, seconds, bytes that a worker has sent, and value.
+
+    The workers' own loss is averaged over stretches of samples.
+    """
+    pooled = [record for record in records if record["kind"] == "pooled"]
+    evaluations = [record for record in records if record["kind"] == "evaluation"]
+    shown = {"loss": pooled, "consensus_distance": during_training(evaluations)}.get(key, evaluations)
+    own = [record for record in shown if record.get(key) is not None]
+    if not own:
+        return np.empty(0)
+    length = math.ceil(len(own) / _MAX_LOSS_POINTS) if key == "loss" else 1
     points = [
         np.average(
-            [(record["epoch"], record["wall_seconds"], record[name]) for record in stretch],
+            [(record["epoch"], record["wall_seconds"], record[key]) for record in stretch],
             axis=0,
             weights=[record.get("num_samples", 1) for record in stretch],
         )
         for stretch in batched(own, length, strict=False)
     ]
-    return np.array(points).T
+    epochs, seconds, values = np.array(points).T
+    sent = np.cumsum([0, *(record["bytes_on_wire"] for record in pooled)])
+    num_bytes = np.interp(epochs, [0, *(record["epoch"] for record in pooled)], sent)
+    return np.array([epochs, seconds, num_bytes, values])
 
 
-def _figure(
-    runs: Sequence[Run],
-    curves: Mapping[Run, np.ndarray],
-    label: str,
-    clock: str,
-    target: float | None,
-    *,
-    is_logarithmic: bool,
-) -> Figure:
+def _figure(plan: Plan, curves: Mapping[Run, np.ndarray], chart: _Chart) -> Figure:
     """Returns a figure with one row for each group. A variant has the same line in all rows."""
-    variants = list(dict.fromkeys(run.variant for run in runs))
+    variants = list(dict.fromkeys(run.variant for run in plan.runs))
     groups: dict[str, dict[str, list[Run]]] = {}
-    for run in runs:
+    for run in plan.runs:
         groups.setdefault(run.group, {}).setdefault(run.variant, []).append(run)
-    longest = max(curve[1, -1] for curve in curves.values())
-    divisor, unit = (3600, "h") if longest > 7200 else (60, "min") if longest > 300 else (1, "s")
-    names = {
-        group: [_legend_entry(own, curves) for own in of_group.values()] for group, of_group in groups.items()
-    }
-    num_columns = max(1, min(4, 105 // (8 + max(len(name) for own in names.values() for name in own))))
-    height = 2.5 + 0.19 * math.ceil(len(variants) / num_columns)
-    figure = Figure(figsize=(_WIDTH_INCHES, height * len(groups)))
-    panels = figure.subfigures(len(groups), squeeze=False).flat
-    for panel, (group, of_group) in zip(panels, groups.items(), strict=True):
-        axes = panel.subplots(1, 2, sharey=True)
-        handles = []
-        for variant, own in of_group.items():
-            index = variants.index(variant)
-            # Dashes keep the lines apart in grey print, and where they coincide.
-            colour, dashes = COLOURS[index % len(COLOURS)], _DASHES[index % len(_DASHES)]
+    legends = [[_legend_entry(own, curves) for own in group.values()] for group in groups.values()]
+    figure, rows = figure_style.new_figure(list(groups), legends)
+    scales = [_x_scale(x_row, plan.clock, list(curves.values())) for x_row in chart.x_rows]
+    for row, group, names in zip(rows, groups.values(), legends, strict=True):
+        all_axes = row.subplots(1, len(scales), sharey=True, squeeze=False)[0]
+        styles = []
+        for variant, own in group.items():
+            style = figure_style.line_style(variants.index(variant))
             if of_seeds := [curves[run] for run in own if run in curves]:
-                epochs, seconds, *values = mean_curve(of_seeds)
-                for axis, at in zip(axes, (epochs, seconds / divisor), strict=True):
-                    _draw_line(axis, at, values, colour, dashes)
-            handles.append(Line2D([], [], color=colour, linestyle=dashes if of_seeds else "none"))
-        for axis, x_label in zip(axes, ("epoch", f"{clock.lower()} ({unit})"), strict=True):
-            axis.set_xlabel(x_label)
-            axis.set_xlim(left=0)
-            axis.xaxis.set_major_locator(MaxNLocator(6, steps=(1, 2, 5, 10)))
-            if target is not None:
-                axis.axhline(target, color="0.5", linewidth=0.6, zorder=1)
-                place = axis.get_yaxis_transform()
-                axis.text(
-                    0.99, target, "target", transform=place, ha="right", va="bottom", color="0.4", size=7
-                )
-        axes[0].set_ylabel(label)
-        axes[0].set_title(group, loc="left", fontsize="medium")
-        if is_logarithmic:
-            _scale_loss(axes[0])
-        panel.legend(handles, names[group], loc="outside lower center", ncols=num_columns, fontsize=8)
+                mean = mean_curve(of_seeds)
+                for axes, x_row, (divisor, _) in zip(all_axes, chart.x_rows, scales, strict=True):
+                    figure_style.draw_line(axes, mean[x_row] / divisor, list(mean[-3:]), style)
+            styles.append(style if of_seeds else None)
+        for axes, x_row, (_, label) in zip(all_axes, chart.x_rows, scales, strict=True):
+            _finish_x_axis(axes, label, may_be_logarithmic=x_row == _BYTES)
+            if chart.target is not None:
+                _draw_target(axes, chart.target)
+        _finish_y_axis(all_axes[0], chart)
+        figure_style.add_legend(row, names, styles)
     return figure
+
+
+def _x_scale(x_row: int, clock: str, curves: Sequence[np.ndarray]) -> tuple[float, str]:
+    """Returns the divisor and the label of an axis that shows this row of the curves."""
+    largest = max(curve[x_row, -1] for curve in curves)
+    if x_row == _SECONDS:
+        divisor, unit = figure_style.time_unit(largest)
+        return divisor, f"{clock.lower()} ({unit})"
+    if x_row == _BYTES:
+        size, unit = (1e9, "GB") if largest > 1e10 else (1e6, "MB") if largest > 1e6 else (1e3, "kB")
+        return size, f"sent by a worker ({unit})"
+    return 1, "epoch"
+
+
+def _finish_x_axis(axes: Axes, label: str, *, may_be_logarithmic: bool) -> None:
+    axes.set_xlabel(label)
+    # Compression can shorten a curve so much that a linear axis would hide it.
+    ends = [np.asarray(line.get_xdata())[-1] for line in axes.lines]
+    if may_be_logarithmic and ends and axes.dataLim.x0 > 0 and max(ends) > 10 * min(ends):
+        figure_style.use_logarithmic_scale(axes, axes.xaxis)
+    else:
+        axes.set_xlim(left=0)
+        axes.xaxis.set_major_locator(MaxNLocator(6, steps=(1, 2, 5, 10)))
+
+
+def _finish_y_axis(axes: Axes, chart: _Chart) -> None:
+    figure_style.label_y(axes, chart.label)
+    lowest, highest = axes.dataLim.intervaly
+    if chart.may_be_logarithmic and 0 < 4 * lowest < highest:
+        figure_style.use_logarithmic_scale(axes, axes.yaxis)
+
+
+def _draw_target(axes: Axes, target: float) -> None:
+    axes.axhline(target, color="0.5", linewidth=0.6, zorder=1)
+    place = axes.get_yaxis_transform()
+    axes.text(0.01, target, "target", transform=place, ha="left", va="bottom", color="0.4", size=7)
 
 
 def _legend_entry(runs: Sequence[Run], curves: Mapping[Run, np.ndarray]) -> str:
@@ -137,20 +179,3 @@ def _legend_entry(runs: Sequence[Run], curves: Mapping[Run, np.ndarray]) -> str:
     if num_diverged := sum(status_of(run) == DIVERGED for run in runs):
         return f"{runs[0].variant} ({num_diverged} of {len(runs)} diverged)"
     return runs[0].variant + ("" if num_drawn == len(runs) else f" ({num_drawn} of {len(runs)} seeds)")
-
-
-def _draw_line(axis: Axes, at: np.ndarray, values: Sequence[np.ndarray], colour: Any, dashes: Any) -> None:
-    mean, lowest, highest = values
-    axis.fill_between(at, lowest, highest, color=colour, alpha=0.18, linewidth=0)
-    marker = "o" if len(at) <= _MAX_MARKED_POINTS else None
-    axis.plot(at, mean, color=colour, linestyle=dashes, marker=marker, markersize=2.5)
-
-
-def _scale_loss(axis: Axes) -> None:
-    """Makes the axis logarithmic if the loss is positive and spans enough for that to help."""
-    lowest, highest = axis.dataLim.intervaly
-    if 0 < 4 * lowest < highest:
-        axis.set_yscale("log")
-        axis.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if highest < 1000 * lowest else (1,)))
-        axis.yaxis.set_major_formatter(StrMethodFormatter("{x:g}"))
-        axis.yaxis.set_minor_formatter(NullFormatter())

@@ -10,7 +10,6 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from pushreduce import workloads
 from pushreduce.algorithms.base.shared_settings import GraphSettings
 from pushreduce.communication.interface.topology import build_topology
 from pushreduce.communication.simulated.cluster.model import load_cluster_model
@@ -18,7 +17,6 @@ from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.section import leaves, option
 from pushreduce.sweep.plan import Run, values_of
 from pushreduce.training.settings.run import Settings, run_settings
-from pushreduce.workloads.workload_spec import Metric
 
 _SAVED = "the run's own settings.yaml"
 
@@ -31,7 +29,6 @@ class Definition:
     """JSON values by the words that a message uses for them. They do not depend on how an option is spelt."""
     modified_ns: dict[Path, int]
     """The modification time of each file that the run reads when it starts."""
-    headline: Metric
 
     @classmethod
     def of(cls, run: Run, settings: Settings) -> Definition:
@@ -61,7 +58,7 @@ class Definition:
             "the launcher": run.launcher,
         }
         modified = {file: file.stat().st_mtime_ns for file in (*files.values(), run.cluster) if file}
-        return cls(json.loads(json.dumps(facts)), modified, workloads.spec(settings.data.dataset).metrics[0])
+        return cls(json.loads(json.dumps(facts)), modified)
 
     def store(self, run: Run) -> None:
         """Records that the run starts now. Raises ValueError if it would no longer read the files that were checked."""

@@ -1,7 +1,12 @@
-"""Trains the runs of a sweep, each in a process of its own, and stops them so that they can resume."""
+"""Trains the runs of a sweep, each in a process of its own, and stops them.
+
+A run on real ranks resumes after a stop. A simulated one starts again, because stopping completes the messages in
+flight, which changes the later steps. Its row is thus always that of an uninterrupted run.
+"""
 
 from __future__ import annotations
 
+import fcntl
 import os
 import re
 import shlex
@@ -40,6 +45,9 @@ def train(runs: Mapping[Run, Definition], working_directory: Path, num_jobs: int
         while waiting or running:
             if waiting and len(running) < num_jobs:
                 run = waiting.popleft()
+                # Another sweep in the same folder may have finished the run meanwhile.
+                if run.cluster is not None and status_of(run) == UNFINISHED:
+                    discard(run)
                 runs[run].store(run)
                 running.append(_Job(run, working_directory))
                 print(f"run {len(runs) - len(waiting)} of {len(runs)}: {run.path.name}", flush=True)
@@ -61,6 +69,20 @@ def train(runs: Mapping[Run, Definition], working_directory: Path, num_jobs: int
     return failures
 
 
+def discard(run: Run) -> None:
+    """Deletes the run's directory, if it has one. Raises ValueError if another job is training in it."""
+    if not run.path.exists():
+        return
+    with (run.path / ".lock").open("w") as lock:
+        try:
+            fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except (BlockingIOError, PermissionError) as error:
+            raise ValueError(f"{run.path} is in use by another job: wait for that job, or stop it") from error
+        except OSError:  # The file system has no locks, of which a run warns itself.
+            pass
+    shutil.rmtree(run.path)
+
+
 def _stop(jobs: list[_Job]) -> None:
     if not jobs:
         return
@@ -68,7 +90,10 @@ def _stop(jobs: list[_Job]) -> None:
         job.ask_to_stop()
     try:
         # The terminal may be gone, so the runs are asked first.
-        print("stopping: the runs save a checkpoint, and the same command resumes them", file=sys.stderr)
+        if jobs[0].run.cluster is None:
+            print("stopping: the runs save a checkpoint, and the same command resumes them", file=sys.stderr)
+        else:
+            print("stopping: the same command trains the unfinished runs from their start", file=sys.stderr)
         for job in jobs:
             job.process.wait()
     except KeyboardInterrupt:  # A second signal means that the user will not wait.

@@ -14,6 +14,7 @@ from functools import partial
 from typing import NamedTuple
 
 from pushreduce.sweep.results import DIVERGED, FINISHED, UNFINISHED, Row
+from pushreduce.sweep.used_settings import UsedSetting
 from pushreduce.training.reporting.intervals import format_interval
 from pushreduce.workloads.workload_spec import Metric
 
@@ -21,10 +22,11 @@ _MARK = "†"
 _FOOTNOTE = f"{_MARK} This leaves out the seeds with which a run diverged, so it is biased."
 _FURTHER = (
     ("validation_loss", "Validation loss", 1, "{:.4f}"),
-    ("training_loss", "Training loss", 1, "{:.4f}"),
+    ("consensus_training_loss", "Training loss of the consensus model", 1, "{:.4f}"),
+    ("training_loss", "Workers' own loss in the last epoch", 1, "{:.4f}"),
     ("training_error_percent", "Training error (%)", 1, "{:.2f}"),
     ("consensus_distance_mean", "Mean consensus distance (L2)", 1, "{:.3g}"),
-    ("consensus_distance_updates_mean", "Mean consensus distance (updates)", 1, "{:.2f}"),
+    ("consensus_distance_updates_mean", "Mean consensus distance / mean update", 1, "{:.2f}"),
     ("bytes_sent_per_worker", "Sent by a worker (MB)", 1e-6, "{:,.2f}"),
 )
 """Each entry has the key of a row, a heading, a factor and a format."""
@@ -36,6 +38,8 @@ class Column(NamedTuple):
     heading: str
     cell: Callable[[Sequence[Row]], str]
     """Returns the text for the finished runs of one line, of which there is at least one."""
+    is_result: bool = True
+    """If it is False, `cell` gets all runs of the line, because they have a value even if they diverge."""
 
 
 def has_finished(row: Row) -> bool:
@@ -91,16 +95,32 @@ def time_columns(clock: str, headline: Metric, target: float | None) -> list[Col
         # A mean of only those that got there would make the least reliable variant look fastest.
         if (num := len(numbers(own, "seconds_to_target"))) < len(own):
             return f"reached by {num} of {len(own)}"
-        return _spread("seconds_to_target", 1, "{:,.2f}", own)
+        # Seeds often arrive between the same two evaluations, so their deviation alone would overstate the precision.
+        before = statistics.mean(numbers(own, "seconds_before_target"))
+        return f"{_spread('seconds_to_target', 1, '{:,.2f}', own)} (not yet at {before:,.2f})"
 
-    return [Column(f"Time to {f'{target:g} {headline.unit}'.rstrip()} (s)", to_target), whole]
+    return [Column(f"Time to {headline.describe(target)} (s)", to_target), whole]
 
 
-def further_columns(rows: Sequence[Row]) -> list[Column]:
-    """Returns the columns of the other figures that any run has recorded."""
+def used_columns(rows: Sequence[Row], settings: Sequence[UsedSetting]) -> list[Column]:
+    """Returns a column for each of these settings that any run has used."""
+
+    def values(setting: UsedSetting, own: Sequence[Row]) -> str:
+        return " / ".join(setting.shown_in(own)) or "-"
+
+    return [
+        Column(setting.heading, partial(values, setting), is_result=False)
+        for setting in settings
+        if setting.shown_in(rows)
+    ]
+
+
+def further_columns(rows: Sequence[Row], metrics: Sequence[Metric]) -> list[Column]:
+    """Returns the columns of these metrics, and of the other figures that any run has recorded."""
+    of_metrics = [(metric.name, metric.label, 1, metric.form) for metric in metrics]
     return [
         Column(heading, partial(_spread, name, factor, form))
-        for name, heading, factor, form in _FURTHER
+        for name, heading, factor, form in (*of_metrics, *_FURTHER)
         if numbers(rows, name)
     ]
 
@@ -117,18 +137,27 @@ def cells(rows: Sequence[Row], columns: Sequence[Column]) -> list[list[str]]:
         remarks = {
             DIVERGED: counts[DIVERGED],
             "learnt nothing": sum(str(row.get("has_learnt")) == "False" for row in finished),
+            "resumed": sum(str(row.get("was_resumed")) == "True" for row in finished),
             UNFINISHED: counts[UNFINISHED],
         }
         remarked = ", ".join(f"{num} {remark}" for remark, num in remarks.items() if num)
         seeds = f"{len(own)} ({remarked})" if remarked else str(len(own))
-        if finished:
-            figures = [column.cell(finished) for column in columns]
-        else:
-            figures = [DIVERGED if counts[DIVERGED] else "-", *["-"] * (len(columns) - 1)]
-        if finished and counts[DIVERGED]:
-            figures = [text and f"{text.removesuffix(f' {_MARK}')} {_MARK}" for text in figures]
+        figures = [_cell(column, own) for column in columns]
+        if not finished and counts[DIVERGED]:
+            figures[0] = DIVERGED
         lines.append([": ".join(filter(None, names)), str(own[0]["num_ranks"]), seeds, *figures])
     return lines
+
+
+def _cell(column: Column, own: Sequence[Row]) -> str:
+    if not column.is_result:
+        return column.cell(own)
+    if not (finished := [row for row in own if has_finished(row)]):
+        return "-"
+    text = column.cell(finished)
+    if text and any(row.get("status") == DIVERGED for row in own):
+        return f"{text.removesuffix(f' {_MARK}')} {_MARK}"
+    return text
 
 
 def footnote(lines: Sequence[Sequence[str]]) -> str:

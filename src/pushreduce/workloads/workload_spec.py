@@ -30,6 +30,10 @@ class Metric:
         """Formats a value with its unit, or returns "-" for None."""
         return "-" if value is None else f"{self.form.format(value)} {self.unit}".rstrip()
 
+    def describe(self, value: float) -> str:
+        """Returns the title with a value that a user has given, such as "top-1 90 %"."""
+        return f"{self.title} {value:g} {self.unit}".rstrip()
+
     @property
     def label(self) -> str:
         """The title followed by the unit, such as "top-1 %"."""

@@ -122,6 +122,7 @@ def finish(run, **results):
     declared = RunMetadata((Metric("top1_percent", "top-1", "%"),), (), "images").to_json()
     summary = with_format({"declared": declared, "validation_loss": 0.5, **results})
     (run.path / "summary.json").write_text(json.dumps(summary))
+    (run.path / "metrics.rank0.jsonl").touch()
 
 
 def accuracies(folder):

@@ -7,7 +7,6 @@ from experiments.lasgd_paper.accuracy import analyse
 from experiments.lasgd_paper.accuracy.learning_curves import figures
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.simulation.simulated_run import train_simulated
-from pushreduce.sweep.plan import read_content
 from pushreduce.training.settings.command_line import parse
 
 
@@ -59,7 +58,7 @@ def test_a_further_series_has_the_settings_of_its_original(copy: str, original: 
 
 
 def test_table_1_has_the_authors_sgp():
-    variants = read_content(analyse.FOLDER / "longer" / "runs.yaml")["variants"]
+    variants = yaml.safe_load((analyse.FOLDER / "longer" / "runs.yaml").read_text())["variants"]
     assert variants.keys() == set(analyse.VARIANT_OF_METHOD.values())
     sgp = parse(variants[analyse.VARIANT_OF_METHOD["SGP"]].split()).of_algorithm
     assert (sgp.tau, sgp.send_ahead, sgp.graph) == (1, True, "alternating-exponential")
