@@ -76,6 +76,8 @@ def draw_line(axes: Axes, at: np.ndarray, values: Sequence[np.ndarray], style: d
 
 def label_y(axes: Axes, label: str) -> None:
     """Sets the label of the y-axis, and breaks those of its lines that would be longer than the axis."""
+    if max(map(len, label.splitlines())) > _Y_LABEL_CHARACTERS:
+        label = label.replace(" (lower", "\n(lower")
     axes.set_ylabel("\n".join(textwrap.fill(line, _Y_LABEL_CHARACTERS) for line in label.splitlines()))
 
 

@@ -280,10 +280,9 @@ def _describe_own_shards(workload: Workload) -> str:
     sizes = Counter[int]()
     for worker, size in zip(workload.shards_are_for, workload.shard_sizes, strict=True):
         sizes[worker] += size
-    return (
-        f"build_shards() of {workload.name} gives each worker between {min(sizes.values()):,} and "
-        f"{max(sizes.values()):,} {workload.sample_noun}"
-    )
+    fewest, most = min(sizes.values()), max(sizes.values())
+    amount = f"{most:,}" if fewest == most else f"between {fewest:,} and {most:,}"
+    return f"build_shards() of {workload.name} gives each worker {amount} {workload.sample_noun}"
 
 
 def _completed(

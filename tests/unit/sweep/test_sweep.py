@@ -456,7 +456,9 @@ def test_a_stopped_sweep_continues(folder, call, where, number):
     (row,) = rows_in(folder)
     assert row["was_resumed"] == str(not is_simulated)
     if is_simulated:
-        assert call(text, "--output", "uninterrupted") == ""
-        assert [row] == list(csv.DictReader(Path("uninterrupted/results.csv").read_text().splitlines()))
+        shutil.rmtree(run)
+        assert call(text) == ""
+        assert rows_in(folder) == [row]
     summary = read_summary(run)
     assert (summary["num_ranks"], round(summary["epochs"])) == (2, 40)
+    assert float(row["used_learning_rate"]) == pytest.approx(summary["peak_learning_rate"])

@@ -190,6 +190,19 @@ def test_a_metric_is_that_of_the_mean_model_in_every_output(capsys):
     assert [line[-1] for line in lines] == [f"{bias:.4g}"] * 2
 
 
+def test_shards_that_were_built_for_other_workers_are_refused(capsys):
+    options = f"{write('np.arange(12).reshape(num_workers, -1)')} --worker host"
+    with mock.patch("pushreduce.training.settings.run.Settings.has_host_workers", False):
+        assert simulated(options, "--num-workers 4 --ranks-per-host 2") == 2
+    assert "was called for 4 ranks, but lasgd runs with 2 workers on 4 ranks" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_a_metric_refuses_a_sharded_model(capsys):
+    assert simulated(f"{write()} --fsdp") == 2
+    assert "needs the whole model on one rank" in capsys.readouterr().err
+
+
 @pytest.mark.slow
 def test_a_metric_that_fails_later_ends_all_ranks_with_one_line(capsys):
     metrics = "{'a': (lambda model, values=[1.0]: values.pop(), 'min')}"

@@ -7,6 +7,7 @@ import os
 import symtable
 import warnings
 from functools import cache
+from importlib.util import decode_source
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -59,7 +60,7 @@ def defines(word: str, name: str) -> bool:
         return False
     try:
         with warnings.catch_warnings(action="ignore"):
-            symbol = symtable.symtable(Path(word).read_bytes(), word, "exec").lookup(name)
+            symbol = symtable.symtable(decode_source(Path(word).read_bytes()), word, "exec").lookup(name)
     except KeyError, OSError, SyntaxError, ValueError:  # Executing the file reports a mistake in it.
         return False
     return symbol.is_assigned() or symbol.is_imported()
