@@ -155,7 +155,7 @@ class _Reader:
         return nodes
 
     def _named_parts(self, node: Node | None, kind: str) -> dict[str, Part]:
-        example = "SGP: --algorithm sgp" if kind == "variant" else "Skewed: --shards dirichlet"
+        example = "Mine: --algorithm NAME" if kind == "variant" else "Skewed: --shards dirichlet"
         parts = {}
         for key, value in self._entries(node, f"`{kind}s`", example):
             nodes = {"options": value}

@@ -33,6 +33,7 @@ def test_unsupported_settings_are_refused(options, message):
 
 class Shardable:
     can_shard = True
+    model_metrics = ()
 
 
 class Unshardable:

@@ -125,10 +125,10 @@ def test_perplexity_is_that_of_all_held_out_tokens(tmp_path: Path) -> None:
     assert ranks[0].measure({}) == {}
 
 
-def test_the_training_loss_uses_as_many_training_sequences_as_are_held_out(tmp_path: Path) -> None:
+def test_the_training_loss_uses_about_as_many_sequences_as_are_held_out(tmp_path: Path) -> None:
     ranks = [open_text(write_tokens(tmp_path), rank=rank, size=2) for rank in range(2)]
     inputs = torch.cat([batch.inputs for rank in ranks for batch in rank.scored_train_batches()])
-    assert len(inputs.unique(dim=0)) == 6
+    assert len(inputs.unique(dim=0)) == 7  # Each rank rounds up its share of 6.
     assert inputs.max() < 178  # The held-out tokens start there.
 
 
