@@ -79,7 +79,7 @@ def _figure(lines: _Lines, conditions: Sequence[str], axis: Axis | None, clock: 
     for own, style in zip(points.values(), styles, strict=True):
         figure_style.draw_line(axes, at, list(own / divisor), style)
     # A condition stays on the axis even if no variant has reached the target under it.
-    axes.update_datalim([(x, 0) for x in at])
+    axes.update_datalim(np.column_stack([at, np.zeros_like(at)]))
     axes.autoscale_view()
     axes.set_ylim(bottom=0)
     figure_style.label_y(axes, f"{clock.lower()} ({unit})\nto {target}")
