@@ -53,6 +53,10 @@ class Conflicts:
         """
         name = change.name
         self._outdated.release(name)
+        if change.kind == "cleared":  # Not every host has heard of the author's versions that go with it.
+            for other, versions in self._versions.items():
+                if other.startswith(f"{name}/"):
+                    versions.pop(author, None)
         if change.epoch == EARLIER or change.kind == "cleared":
             return
         versions = self._versions.setdefault(name, {})

@@ -113,7 +113,14 @@ class Inbox:
         if self.commit is None or self.awaits_content:
             return False
         seconds = _SECONDS_FOR_RANKS if num_calls else _SECONDS_FOR_START
-        return num_calls >= self.commit.call or time.monotonic() > self._committed_at + seconds
+        is_ready = num_calls >= self.commit.call and not self._awaits_host_of_same_disk()
+        return is_ready or time.monotonic() > self._committed_at + seconds
+
+    def _awaits_host_of_same_disk(self) -> bool:
+        """Returns whether that host has yet to bring a file whose reading this one must forbid."""
+        if self._is_placed_here or self.peer.shares_disk:
+            return False
+        return any(change.is_partial and facts_of(change.name) is None for change in self.pending.values())
 
     def apply(self) -> None:
         """Puts the committed changes in place and answers the commit, unless some content is still missing."""

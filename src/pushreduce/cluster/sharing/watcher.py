@@ -150,6 +150,9 @@ class Watcher:
 
     def _arrive(self, name: str, former: str) -> None:
         """Counts an entry as changed, with all below it, because that may be older than the folder's watch."""
+        inode = self._listings.get(os.path.dirname(name), {}).get(os.path.basename(name))
+        if name in self._listings and inode != getattr(facts_of(name), "st_ino", None):
+            self.cleared.add(name)  # The notification that the earlier folder has left may be lost.
         self._forget(name)
         self._list(name)
         self._write(name, former)
