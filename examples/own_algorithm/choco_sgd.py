@@ -36,6 +36,8 @@ class ChocoSGD(NeighbourAveraging):
     """One worker of CHOCO-SGD."""
 
     def set_up(self):
+        if (self.mixing_matrix(0) != self.mixing_matrix(1)).any():
+            raise ValueError("CHOCO-SGD needs a fixed graph: give one such as --graph torus")
         self.public = self.new_state("public")
         self.mean_of_public = self.new_state("mean_of_public")
         self.mixed_model_sizes = 2 * self.settings.kept_fraction  # Each value has an index.

@@ -29,12 +29,9 @@ class RelaySum(NeighbourAveraging):
 
     def set_up(self):
         edges = self.mixing_matrix(0) != 0
-        if (edges != edges.T).any() or edges.sum() != 3 * len(
-            edges
-        ) - 2:  # The diagonal, and n - 1 edges twice
-            raise ValueError(
-                "RelaySum needs an undirected tree: give --graph chain, star or such an edge list"
-            )
+        num_edges = (edges.sum() - edges.trace()) // 2
+        if (edges != edges.T).any() or num_edges != len(edges) - 1:
+            raise ValueError("RelaySum needs an undirected tree: give one such as --graph chain")
         self.sums = {j: self.new_state(f"sum from {j}") for j in self.in_neighbours}
         self.counts = {j: self.new_state(f"count from {j}", length=1) for j in self.in_neighbours}
 
@@ -51,10 +48,8 @@ class RelaySum(NeighbourAveraging):
     def take_round(self, gradient):
         if gradient is not None:
             self.step_along(gradient)  # (1)
-        received = self.exchange_with_neighbours(
-            {j: self.totals(without=j) for j in self.out_neighbours}
-        )  # (2)
-        for neighbour, (total, count) in received.items():
+        messages = {j: self.totals(without=j) for j in self.out_neighbours}  # (2)
+        for neighbour, (total, count) in self.exchange_with_neighbours(messages).items():
             self.sums[neighbour].copy_(total)
             self.counts[neighbour].copy_(count)
         total, count = self.totals()

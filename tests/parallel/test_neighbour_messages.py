@@ -223,10 +223,17 @@ def test_relay_sum_takes_the_mean_of_weights_that_are_as_old_as_they_are_far():
     )
 
 
-def test_relay_sum_refuses_a_ring():
+@pytest.mark.parametrize(
+    ("kind", "graph", "cause"),
+    [
+        (RELAY["RelaySum"], "undirected-ring", "undirected tree"),
+        (CHOCO["ChocoSGD"], "exponential", "fixed graph"),
+    ],
+)
+def test_an_example_refuses_a_graph_on_which_it_would_be_wrong(kind, graph, cause):
     def body(communicator):
-        with pytest.raises(ValueError, match="needs an undirected tree"):
-            worker(RELAY["RelaySum"], communicator, GraphSettings())
+        with pytest.raises(ValueError, match=cause):
+            worker(kind, communicator, GraphSettings(graph=graph))
 
     on_ranks(body)
 

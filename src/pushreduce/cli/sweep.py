@@ -49,7 +49,7 @@ from pushreduce.settings.error_text import in_one_line
 from pushreduce.settings.spelling import is_python_file
 from pushreduce.settings.tables import text_table
 from pushreduce.sweep import processes, results, table, used_settings
-from pushreduce.sweep.definitions import Definition
+from pushreduce.sweep.definitions import Definition, num_workers_of
 from pushreduce.sweep.file import read_sweep_file
 from pushreduce.sweep.plan import Plan, Run, make_plan
 from pushreduce.training.settings import command_line
@@ -141,6 +141,8 @@ def sweep(
     plan.folder.mkdir(parents=True, exist_ok=True)
     for run in changed:
         processes.discard(run)
+    for graph in dict.fromkeys(definitions[run].graph for run in chosen if definitions[run].graph):
+        print(graph)
     missing = {run: definitions[run] for run in chosen if results.status_of(run) == results.UNFINISHED}
     print(f"{len(missing)} of {len(chosen)} runs are left to train in {plan.folder}", flush=True)
     try:
@@ -192,8 +194,10 @@ def _define(run: Run, *, opens_own_data: bool) -> tuple[Definition, tuple[Metric
         spec.check_paths(data, settings.of_workload)
         metrics = spec.metrics
         if opens_own_data and is_python_file(data.dataset):
-            plain = DataSettings(dataset=data.dataset, data_dir=data.data_dir, model=data.model)
-            metrics = _own_metrics(plain)
+            plain = DataSettings(
+                dataset=data.dataset, data_dir=data.data_dir, model=data.model, shards=data.shards
+            )
+            metrics = _own_metrics(plain, num_workers_of(run, settings) or run.num_ranks)
         return Definition.of(run, settings), metrics
     except (ValueError, OSError) as error:
         message = in_one_line(error)
@@ -201,15 +205,16 @@ def _define(run: Run, *, opens_own_data: bool) -> tuple[Definition, tuple[Metric
 
 
 @cache
-def _own_metrics(settings: DataSettings) -> tuple[Metric, ...]:
+def _own_metrics(settings: DataSettings, num_workers: int) -> tuple[Metric, ...]:
     """Returns the metrics of a user's data set. It has to build that, which may take long."""
-    return workloads.build_workload(settings, seed=0, rank=0, size=1).metrics
+    return workloads.build_workload(settings, seed=0, rank=0, size=num_workers).metrics
 
 
 def _report(plan: Plan, headline: Metric) -> None:
     # --help should not have to wait a second for matplotlib.
-    from pushreduce.sweep.curves import draw_curves
+    from pushreduce.sweep.curves import draw_curves, remove_figures_of_former_metrics
 
+    remove_figures_of_former_metrics(plan)
     rows = results.rows_of(plan)
     results.write_csv(plan.folder / "results.csv", rows)
     headline_columns = table.headline_columns(rows, headline, plan.baseline)

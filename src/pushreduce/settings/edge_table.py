@@ -21,14 +21,14 @@ from pushreduce.settings.text_file import read_small_text
 _MAX_BYTES = 4 << 20
 _OPENERS: dict[str, Callable[..., Any]] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
 _MARK = re.compile(r"#\s*(directed|undirected)\b(.*)", re.IGNORECASE)
-_AFTER_MARK = re.compile(r"|\s+graph\b.*|[,;\s]+", re.IGNORECASE)
-"""SNAP goes on with "graph" and a description, and a spreadsheet with empty cells."""
+_OF_SNAP = re.compile(r"\s+graph\s*($|[(:])", re.IGNORECASE)
+"""What follows the mark in SNAP's files."""
 _ATTRIBUTES = re.compile(r"[,;\s]\s*(\{.*\})\s*(#.*)?$")
 # networkx writes NumPy's numbers as np.float64(0.25).
 _WEIGHT = re.compile(r"""['"]weight['"]\s*:\s*(?:np\.\w+\()?([^,)}]*)""")
 _NUMBER = re.compile(r"[-+]?[0-9]{1,18}(\.[0-9]*)?([eE][-+]?[0-9]{1,2})?")
-_SOURCES = ("source", "from", "src", "sender")
-_TARGETS = ("target", "to", "dst", "receiver")
+_SOURCES = ("source", "from", "src", "sender", "u", "node1")
+_TARGETS = ("target", "to", "dst", "receiver", "v", "node2")
 
 type Node = int | str
 
@@ -74,9 +74,7 @@ def read_edge_table(path: str) -> EdgeTable:
         SettingsError: if it holds no edge list.
     """
     texts = _text_of(path).split("\n")
-    marks = {
-        mark for number, text in enumerate(texts, 1) if (mark := _mark_in(f"{path}, line {number}", text))
-    }
+    marks = _marks_in(path, texts)
     lines = [line for number, text in enumerate(texts, 1) if (line := _line_of(number, text))]
     stated_size = int(lines.pop(0).text) if lines and re.fullmatch(r"\s*[0-9]{1,9}", lines[0].text) else None
     if not lines:
@@ -85,7 +83,7 @@ def read_edge_table(path: str) -> EdgeTable:
     cells = [_cells_of(path, line, delimiter) for line in lines]
     columns = _Columns()
     if _has_header(cells):
-        columns = _columns_of(lines.pop(0).text, cells.pop(0), len(cells[0]))
+        columns = _columns_of(path, lines.pop(0).text, cells.pop(0), len(cells[0]))
     rows = [_row_of(path, line, own, columns) for line, own in zip(lines, cells, strict=True)]
     if columns.direction is not None:
         marks |= {"".join(own[columns.direction :][:1]).lower() for own in cells} & {"directed", "undirected"}
@@ -116,15 +114,17 @@ def _text_of(path: str) -> str:
         ) from error
 
 
-def _mark_in(where: str, text: str) -> str | None:
-    """Returns "directed" or "undirected" if the line is a comment that says so."""
-    if not (mark := _MARK.fullmatch(text.strip())):
-        return None
-    if _AFTER_MARK.fullmatch(mark[2]):
-        return mark[1].lower()
-    if mark[1].lower() == "directed":
-        raise SettingsError(f"{where}: write only `# directed` for a directed graph, or remove the line")
-    return None
+def _marks_in(path: str, texts: Sequence[str]) -> set[str]:
+    """Returns which of "directed" and "undirected" the comments say."""
+    marks = {number: mark for number, text in enumerate(texts, 1) if (mark := _MARK.fullmatch(text.strip()))}
+    if plain := {mark[1].lower() for mark in marks.values() if not mark[2].strip(",; \t")}:
+        return plain
+    for number, mark in marks.items():
+        if mark[1].lower() == "directed" and not _OF_SNAP.match(mark[2]):
+            raise SettingsError(
+                f"{path}, line {number}: write only `# directed` for a directed graph, or remove the line"
+            )
+    return {mark[1].lower() for mark in marks.values() if _OF_SNAP.match(mark[2])}
 
 
 def _line_of(number: int, text: str) -> _Line | None:
@@ -145,6 +145,8 @@ def _delimiter_of(text: str) -> str | None:
 
 
 def _cells_of(path: str, line: _Line, delimiter: str | None) -> list[str]:
+    if line.text.lstrip().startswith("<"):
+        raise SettingsError(f"{path} is XML, such as GraphML: save its edges with networkx's write_edgelist")
     if line.text.lstrip().startswith("("):
         raise SettingsError(
             f"{path}, line {line.number}: {line.text[:60]!r} is no edge, because its nodes are tuples: number them "
@@ -170,7 +172,7 @@ def _has_header(cells: Sequence[Sequence[str]]) -> bool:
     return first[0] == "" or not (known.intersection(first[:2]) or any(map(_NUMBER.fullmatch, first[:2])))
 
 
-def _columns_of(text: str, names: list[str], num_cells: int) -> _Columns:
+def _columns_of(path: str, text: str, names: list[str], num_cells: int) -> _Columns:
     if text[0].isspace() and len(names) == num_cells - 1:
         names = ["", *names]
     lowered = [name.lower() for name in names]
@@ -178,12 +180,16 @@ def _columns_of(text: str, names: list[str], num_cells: int) -> _Columns:
     def place_of(*wanted: str) -> int | None:
         return next((place for place, name in enumerate(lowered) if name in wanted), None)
 
-    first = int(lowered[0] in ("", "edge id", "unnamed: 0"))  # The first column numbers the rows.
+    first = int(lowered[0] in ("", "index", "id", "unnamed: 0"))  # The first column numbers the rows.
     source, target = place_of(*_SOURCES), place_of(*_TARGETS)
+    weight = place_of("weight", "weights", "w", "2")  # pandas numbers columns that have no names.
     if source is None or target is None:
         source, target = first, first + 1
-    # pandas numbers columns that have no names.
-    weight = place_of("weight", "weights", "2")
+        if set(range(target + 1, len(names))) - {weight, place_of("type")}:
+            raise SettingsError(
+                f"{path} has {len(names) - first} columns, and does not say which hold the nodes: name those source and "
+                "target. If it is an adjacency matrix, save its edges instead"
+            )
     return _Columns(source, target, weight, place_of("type"), [""] * first + names[first:])
 
 

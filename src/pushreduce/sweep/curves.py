@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import csv
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import batched
 from typing import NamedTuple
@@ -43,16 +45,25 @@ class _Chart(NamedTuple):
 def draw_curves(plan: Plan, headline: Metric) -> None:
     """Writes all figures of a sweep as PDF and PNG. It removes a figure that has no curve."""
     records = {run: records_of(run) for run in plan.runs if status_of(run) == FINISHED}
-    for pattern in (f"{KEY_PREFIX}*", headline.name):  # An earlier sweep may have had other metrics.
-        figure_style.remove_figures(plan.folder, pattern)
     for chart in _charts(headline, metrics_of(plan), plan.target):
-        figure_style.remove_figures(plan.folder, chart.name)
+        figure_style.remove_figure(plan.folder, chart.name)
         curves = {run: curve for run, own in records.items() if (curve := _curve(own, chart.key)).size}
         if _BYTES in chart.x_rows and not any(curve[_BYTES].any() for curve in curves.values()):
             continue
         if curves:
             figure_style.save_figure(plan.folder, chart.name, partial(_figure, plan, curves, chart))
     draw_time_to_target(plan, headline, records)
+
+
+def remove_figures_of_former_metrics(plan: Plan) -> None:
+    """Removes the figures of the own metrics in `results.csv`. Call it before that file is written again."""
+    with (
+        suppress(FileNotFoundError),
+        (plan.folder / "results.csv").open(encoding="utf-8", errors="replace") as file,
+    ):
+        for column in next(csv.reader(file), ()):
+            if column.startswith(KEY_PREFIX):
+                figure_style.remove_figure(plan.folder, column)
 
 
 def _charts(headline: Metric, metrics: Sequence[Metric], target: float | None) -> list[_Chart]:

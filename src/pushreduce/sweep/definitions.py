@@ -11,9 +11,11 @@ from pathlib import Path
 from typing import Any
 
 from pushreduce.algorithms.base.shared_settings import GraphSettings
+from pushreduce.communication.interface.mixing import describe
 from pushreduce.communication.interface.topology import build_topology
 from pushreduce.communication.simulated.cluster.model import load_cluster_model
 from pushreduce.settings.atomic_file import write_atomically
+from pushreduce.settings.graphs import EdgeList
 from pushreduce.settings.section import leaves, option
 from pushreduce.sweep.plan import Run, values_of
 from pushreduce.training.settings.run import Settings, run_settings
@@ -29,6 +31,8 @@ class Definition:
     """JSON values by the words that a message uses for them. They do not depend on how an option is spelt."""
     modified_ns: dict[Path, int]
     """The modification time of each file that the run reads when it starts."""
+    graph: str
+    """How the run reads its edge list, or "" if it has none."""
 
     @classmethod
     def of(cls, run: Run, settings: Settings) -> Definition:
@@ -37,7 +41,7 @@ class Definition:
         Raises:
             ValueError: if the graph does not fit the run's workers.
         """
-        _check_graph(run, settings)
+        graph = _checked_graph(run, settings)
         defaults = dict(leaves(run_settings(seed=run.seed)))
         values = {name: value for name, value in leaves(settings) if value != defaults[name]}
         given = {name: words[0] for name, words in values_of(run.options).items()}
@@ -58,7 +62,7 @@ class Definition:
             "the launcher": run.launcher,
         }
         modified = {file: file.stat().st_mtime_ns for file in (*files.values(), run.cluster) if file}
-        return cls(json.loads(json.dumps(facts)), modified)
+        return cls(json.loads(json.dumps(facts)), modified, graph)
 
     def store(self, run: Run) -> None:
         """Records that the run starts now. Raises ValueError if it would no longer read the files that were checked."""
@@ -82,11 +86,21 @@ class Definition:
         return next((name for name in facts | stored if facts.get(name) != stored.get(name)), None)
 
 
-def _check_graph(run: Run, settings: Settings) -> None:
+def num_workers_of(run: Run, settings: Settings) -> int | None:
+    """Returns None if hosts are the workers, and only the launcher knows on how many it places the ranks."""
     ranks_per_worker = run.ranks_per_host if settings.worker == "host" else 1
-    # Only a launcher knows on how many hosts it places real ranks.
-    if isinstance(own := settings.of_algorithm, GraphSettings) and ranks_per_worker:
-        build_topology(own.load_graph(), math.ceil(run.num_ranks / ranks_per_worker), **own.peer_options)
+    return math.ceil(run.num_ranks / ranks_per_worker) if ranks_per_worker else None
+
+
+def _checked_graph(run: Run, settings: Settings) -> str:
+    if not isinstance(own := settings.of_algorithm, GraphSettings):
+        return ""
+    graph = own.load_graph()
+    size = num_workers_of(run, settings) or (graph.size if isinstance(graph, EdgeList) else None)
+    if size is None:
+        return ""
+    topology = build_topology(graph, size, **own.peer_options)
+    return describe(graph, topology) if isinstance(graph, EdgeList) else ""
 
 
 def _file_of(run: Run) -> Path:

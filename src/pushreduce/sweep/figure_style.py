@@ -32,11 +32,9 @@ _MAX_MARKED_POINTS = 12
 _SUFFIXES = ("pdf", "png")
 
 
-def remove_figures(folder: Path, pattern: str) -> None:
-    """Removes the files of the figures whose names match a shell pattern."""
+def remove_figure(folder: Path, name: str) -> None:
     for suffix in _SUFFIXES:
-        for file in folder.glob(f"{pattern}.{suffix}"):
-            file.unlink()
+        (folder / f"{name}.{suffix}").unlink(missing_ok=True)
 
 
 def save_figure(folder: Path, name: str, draw: Callable[[], Figure]) -> None:

@@ -46,8 +46,9 @@ def train(runs: Mapping[Run, Definition], working_directory: Path, num_jobs: int
             if waiting and len(running) < num_jobs:
                 run = waiting.popleft()
                 # Another sweep in the same folder may have finished the run meanwhile.
-                if run.cluster is not None and status_of(run) == UNFINISHED:
+                if run.cluster is not None and run.path.exists() and status_of(run) == UNFINISHED:
                     discard(run)
+                    print(f"{run.path.name} starts again, because a stop changes a simulated run", flush=True)
                 runs[run].store(run)
                 running.append(_Job(run, working_directory))
                 print(f"run {len(runs) - len(waiting)} of {len(runs)}: {run.path.name}", flush=True)

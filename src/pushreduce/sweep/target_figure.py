@@ -37,7 +37,7 @@ def draw_time_to_target(plan: Plan, headline: Metric, records: Mapping[Run, Sequ
     Args:
         records: those of each run that has finished.
     """
-    figure_style.remove_figures(plan.folder, _NAME)
+    figure_style.remove_figure(plan.folder, _NAME)
     if plan.target is None or not records:
         return
     axis = plan.axis

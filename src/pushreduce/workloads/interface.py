@@ -70,6 +70,8 @@ class Workload(ABC):
     """The number of validation samples of all ranks together."""
     shard_sizes: list[int]
     """The number of training samples of each rank."""
+    min_scored_train_samples = 0
+    """The least number of training samples on which the consensus model is scored, if there are that many."""
     shards_are_for: Sequence[int] | None = None
     """The worker of each rank, if the shards were built for these workers and suit no others."""
     class_counts: Mapping[int, np.ndarray] | None = None
@@ -207,7 +209,8 @@ class Workload(ABC):
     def scored_train_rows(self, rank: int) -> np.ndarray:
         """Returns rows of a rank's shard. Those of all ranks together are about as many as the validation samples."""
         shares = self.validation_shares or self.shard_sizes
-        count = -(-self.num_validation_samples * shares[rank] // sum(shares))
+        total = max(self.num_validation_samples, self.min_scored_train_samples)
+        count = -(-total * shares[rank] // sum(shares))
         return _spread_rows(self.shard_sizes[rank], 0, count)
 
     @abstractmethod

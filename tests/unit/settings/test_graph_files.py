@@ -61,6 +61,7 @@ CHAINS = {
     "pandas with spaces": " source target\n0 0 1\n1 1 2\n",
     "pandas with tabs": "\tsource\ttarget\n0\t0\t1\n1\t1\t2\n",
     "other columns": "bandwidth,target,source\n100,1,0\n10,2,1\n",
+    "reset index": "index,u,v\n0,1,2\n1,1,0\n",
     "numpy": "0.000000000000000000e+00 1.000000000000000000e+00\n1.0e+00 2.0e+00\n",
     "networkx with commas": "0,1,{'weight': 1.0, 'colour': 'red'}\n1,2,{'weight': 1}\n",
     "both directions": "3\n0 1\n1 0\n1 2\n2 1\n",
@@ -115,7 +116,9 @@ def test_a_line_says_how_the_file_was_read(text, line):
 
 def test_a_directed_edge_leads_from_the_first_node_to_the_second():
     equal = [[1 / 3, 0, 0.5], [1 / 3, 0.5, 0], [1 / 3, 0.5, 0.5]]
-    np.testing.assert_allclose(matrix_of("# directed\n0 1\n0 2\n1 2\n2 0\n"), equal)
+    np.testing.assert_allclose(
+        matrix_of("# directed\n# directed ring, and more\n0 1\n0 2\n1 2\n2 0\n"), equal
+    )
     np.testing.assert_allclose(matrix_of("0 1 0.1\n1 0 0.3\n#Directed"), [[0.9, 0.3], [0.1, 0.7]])
 
 
@@ -151,6 +154,7 @@ def test_the_named_graphs_are_those_of_networkx(name, graph):
         ("0 1\n1 z\n", "line 2: 'z' is no number, unlike other nodes"),
         ("0 1\n1 2.5\n", "line 2: '2.5' is no node"),
         ("4\n0 1\n1 2\n", "begins with the number 4, but its edges have 3 nodes"),
+        (",0,1,2,3\n0,0,1,1,0\n1,1,0,0,1\n", "does not say which hold the nodes"),
         ("0 1 half\n", "'half' is no number"),
         ("0 1 {'weight': 1}\n1 2 {'weight': 3}\n", "the weight is 1.*data=False"),
         ("0 1 nan\n", "the weight is nan"),

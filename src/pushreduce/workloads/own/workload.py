@@ -27,6 +27,9 @@ from pushreduce.workloads.own.metrics import OWN_LOSS, OwnMetrics
 from pushreduce.workloads.own.shards import OwnShards, build_own_shards
 from pushreduce.workloads.settings import DataSettings
 
+_MIN_SCORED_TRAIN_SAMPLES = 2048
+"""A study of optimisation may have only a token validation set, and needs the whole loss of a small problem."""
+
 
 def partition_own(
     settings: DataSettings, own: ImageSettings | None, *, seed: int, size: int, worker_of_rank: Sequence[int]
@@ -113,6 +116,7 @@ class OwnWorkload(ImageClassification):
         self._own_loss = _find_loss(self._files)
         if is_python_file(settings.dataset):
             self.sample_noun = SPEC.sample_noun
+            self.min_scored_train_samples = _MIN_SCORED_TRAIN_SAMPLES
             self._num_loader_workers = settings.num_loader_workers or 0
         if self._own_loss is not None and settings.label_smoothing:
             raise ValueError("--label-smoothing has no effect on your own loss: remove one of them")
@@ -139,6 +143,9 @@ class OwnWorkload(ImageClassification):
                 f"warning: build_shards() of {self.name} is not used, because it comes from `import *`: import it by "
                 "name, or add --shards own",
             )
+        elif is_python_file(self.name) and hasattr(files.module_of(self.name), "build_shards"):
+            note = f"build_shards() of {self.name} is not used, because --shards is {settings.shards}"
+            self.data_warnings = (*self.data_warnings, note)
 
     def build_on(self, device: torch.device, dtype: torch.dtype, precision: str) -> nn.Module:
         model = super().build_on(device, dtype, precision)
