@@ -187,8 +187,8 @@ def _columns_of(path: str, text: str, names: list[str], num_cells: int) -> _Colu
         source, target = first, first + 1
         if set(range(target + 1, len(names))) - {weight, place_of("type")}:
             raise SettingsError(
-                f"{path} has {len(names) - first} columns, and does not say which hold the nodes: name those source and "
-                "target. If it is an adjacency matrix, save its edges instead"
+                f"{path} has {len(names) - first} columns, and does not say which hold the nodes: name those "
+                "source and target. If it is an adjacency matrix, save its edges instead"
             )
     return _Columns(source, target, weight, place_of("type"), [""] * first + names[first:])
 
