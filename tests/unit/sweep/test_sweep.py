@@ -390,10 +390,19 @@ def test_an_own_metric_has_a_column_and_a_figure_and_can_be_the_target(folder, c
     assert call(text) == ""
     assert "| gap |" in (folder / "runs/s/results.md").read_text()
     assert points_of(figures["own_gap"]) == [[1, 0.8], [2, 0.4]]
+    for name in "own_gap.png", "own_diagram.png":
+        (folder / "runs/s" / name).touch()
     assert call(text + "metric: Gap\ntarget: 0.5") == ""
+    assert [path.name for path in folder.glob("runs/s/*.png")] == ["own_diagram.png"]  # That is the user's.
     assert rows_in(folder)[0]["seconds_to_target"] == "20.0"
     assert points_of(figures["metric"]) == [[1, 0.8], [2, 0.4]]
     assert "line 4: the target is in percent" in call(text + "metric: gap\ntarget: 5%")
+
+
+def test_a_sweep_says_how_it_reads_an_edge_list(folder, call, trained, capsys):
+    (folder / "edges").write_text("0 1\n1 2\n2 0\n")
+    assert call("launcher: torchrun\nnum_ranks: 3\noptions: --algorithm sgp --graph edges") == ""
+    assert capsys.readouterr().out.count("could also hold a directed graph") == 1
 
 
 @pytest.mark.slow_except("time_to_target")
