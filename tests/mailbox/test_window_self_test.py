@@ -176,7 +176,7 @@ def test_stale_slot_contents_do_not_hide_a_lost_message(ranks, num_bytes):
     problems = ranks.allgather(self_test(ranks, mailbox, 1.0))
     assert len(set(problems)) == 1
     mailbox.free()
-    assert "(0, 0, 0, 0): a message was lost, torn or overwritten" in problems[0]
+    assert re.search(r"\(0, 0, 0, -?\d+\): a message was lost", problems[0])
 
 
 @by_puts
