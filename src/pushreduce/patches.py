@@ -22,6 +22,7 @@ The calls for objects are built from these. Some of the names exist only in some
 """
 OBJECT_COLLECTIVES = ("broadcast_object_list", "all_gather_object", "gather_object", "scatter_object_list")
 """The names of the collectives of `torch.distributed` that send objects."""
+FSDP_PACKAGE = "fsdp._fully_shard"
 FUNCTIONAL_MODULE = "_functional_collectives"
 """The module of `torch.distributed` with the collectives that return their results."""
 FUNCTIONAL_GATHERS = ("all_gather_single", "all_gather_tensor", "all_gather_tensor_autograd")
@@ -62,10 +63,10 @@ TARGETS = (
     "torch.nn.parallel:DistributedDataParallel.__getstate__",
     "torch.distributed:_register_comm_hook",
     # Under `run --ddp`, and after `compress_gradients`: FSDP2's own hooks could not overlap an average with the pass.
-    "torch.distributed.fsdp._fully_shard._fsdp_param_group:foreach_reduce",
-    "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState._lazy_init",
-    "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState._root_post_backward_final_callback",
-    "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState.finalize_backward",
+    f"torch.distributed.{FSDP_PACKAGE}._fsdp_param_group:foreach_reduce",
+    f"torch.distributed.{FSDP_PACKAGE}._fsdp_state:FSDPState._lazy_init",
+    f"torch.distributed.{FSDP_PACKAGE}._fsdp_state:FSDPState._root_post_backward_final_callback",
+    f"torch.distributed.{FSDP_PACKAGE}._fsdp_state:FSDPState.finalize_backward",
     # Under `run --ddp`, beside pushreduce's process group: a group within one host is torch's own.
     "torch.distributed.distributed_c10d:_new_group_with_tag",
     # Under `run --ddp`: the script's optimizer runs a named algorithm. Its `step` stays wrapped until the end.

@@ -20,8 +20,8 @@ import torch.distributed as dist
 from pushreduce import patches, torch_private
 from pushreduce.communication.interface.errors import UsageError
 
-_STATE = "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState"
-_REDUCE = "torch.distributed.fsdp._fully_shard._fsdp_param_group:foreach_reduce"
+_STATE = f"torch.distributed.{patches.FSDP_PACKAGE}._fsdp_state:FSDPState"
+_REDUCE = f"torch.distributed.{patches.FSDP_PACKAGE}._fsdp_param_group:foreach_reduce"
 
 
 class Sharding(NamedTuple):
