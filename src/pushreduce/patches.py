@@ -23,6 +23,7 @@ The calls for objects are built from these. Some of the names exist only in some
 OBJECT_COLLECTIVES = ("broadcast_object_list", "all_gather_object", "gather_object", "scatter_object_list")
 """The names of the collectives of `torch.distributed` that send objects."""
 FSDP_PACKAGE = "fsdp._fully_shard"
+"""The package of `torch.distributed` with FSDP2."""
 FUNCTIONAL_MODULE = "_functional_collectives"
 """The module of `torch.distributed` with the collectives that return their results."""
 FUNCTIONAL_GATHERS = ("all_gather_single", "all_gather_tensor", "all_gather_tensor_autograd")

@@ -3,7 +3,7 @@
 FSDP2's own hooks see a shard without its parameters, and must have the mean when they return. So this module replaces
 the function that reduces a module's gradients, and those that begin and end a model's pass.
 
-It imports little, because `run --ddp` loads it with FSDP, which may be in the middle of importing `torch._dynamo`.
+It imports little, because `run --ddp` loads it with FSDP, perhaps while torch is importing its compiler.
 """
 
 from __future__ import annotations
