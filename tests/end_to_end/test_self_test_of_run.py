@@ -26,7 +26,11 @@ FAULTS = {
     "forecast_too_far": "Forecast._step = lambda self, step=Forecast._step: (step(self), step(self))",
     # Each rank keeps the step with its own gradient, and never applies the mean.
     "ranks_apart": (
-        "Forecast.make = lambda self, memory, has_gradients: self._optimizer.step()\n"
+        "def step_alone(self, memory, has_gradients):\n"
+        "    for group in self._optimizer.param_groups:\n"
+        "        for weight in (each for each in group['params'] if each.grad is not None):\n"
+        "            weight.data.sub_(weight.grad.sign(), alpha=group['lr'])\n"
+        "Forecast.make = step_alone\n"
         "PipeSGD._apply_mean = lambda *arguments: None"
     ),
 }
