@@ -223,7 +223,7 @@ def test_the_kernels_decode_the_bits_of_the_definition_on_odd_shapes_and_strides
     gradients[1] = gradients[0]
     gradients[2][0][4, 129] = gradients[2][1][0] = torch.inf
     messages = torch.stack([sender.encode(*each) for sender, each in zip(senders, gradients, strict=True)])
-    assert senders[0].residual.norm() == pytest.approx(senders[1].residual.norm().item(), rel=0.05)
+    assert senders[0].residual.norm().item() == pytest.approx(senders[1].residual.norm().item(), rel=0.05)
     fused = torch.empty_like(senders[0].residual, dtype=dtype)
     defined = torch.empty_like(fused, device="cpu")
     senders[0].codec.decode(messages, 1 / 3, fused)
