@@ -51,7 +51,7 @@ def test_traffic_does_not_depend_on_the_ranks_and_a_lost_disk_is_survived(own, t
 @pytest.mark.slow
 def test_hosts_shard_under_mpi(own, tmp_path):
     own.up("--hosts", "2", "--ranks-per-host", "2")
-    options = "--fsdp --model mlp --algorithm auto --epochs 3 --batch-size-per-rank 16"
+    options = "--fsdp --model mlp --algorithm streaming --epochs 3 --batch-size-per-rank 16"
     command = warm_training(*options.split(), "--run-dir", str(tmp_path / "run"))
     own.output("mpirun", "-np", "3", *mpirun_hosts(str(own.directory)), *command)
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
