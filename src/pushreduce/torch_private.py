@@ -397,8 +397,8 @@ def fsdp_divisor_after_reduction(given: Mapping[str, Any], reduce_dtype: torch.d
     return float(divisor or 1)
 
 
-def has_hooks_after_accumulation(parameter: torch.Tensor) -> bool:
-    return bool(parameter._post_accumulate_grad_hooks)
+def hooks_after_accumulation(parameter: torch.Tensor) -> list[Callable[..., Any]]:
+    return list((parameter._post_accumulate_grad_hooks or {}).values())
 
 
 def completed_work(outputs: Sequence[torch.Tensor]) -> Any:

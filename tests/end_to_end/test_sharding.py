@@ -31,7 +31,10 @@ FEW_IMAGES = "--dataset synthetic --image-size 8 --num-synthetic-samples"
     ("hosts", "options"),
     [
         ("2,1", f"{ADAMW} --max-grad-norm 0.5"),
-        ("2,2", "--model mlp --algorithm allreduce --optimizer adamw --base-lr 0.01"),
+        (
+            "2,2",
+            "--model mlp --algorithm allreduce --optimizer adamw --base-lr 0.01 --emulated-step-seconds 0.01",
+        ),
         (
             "1,3",
             f"--model cnn --compression 2bit --accumulation-steps 2 {FEW_IMAGES} 160 --batch-size-per-rank 4",
@@ -89,9 +92,9 @@ def test_train_resumes_from_the_consensus_model_with_another_layout(finished_run
 
 
 @pytest.mark.slow
-def test_auto_lets_a_fast_host_take_more_steps_and_stops_on_a_signal(tmp_path):
+def test_streaming_lets_a_fast_host_take_more_steps_and_stops_on_a_signal(tmp_path):
     options = (
-        f"{DIGITS} --model mlp --fsdp --algorithm auto --epochs 1000 --run-dir run "
+        f"{DIGITS} --model mlp --fsdp --algorithm streaming --epochs 1000 --run-dir run "
         "--emulated-step-seconds 0.1 --emulated-rank-slowness 1 1 4 4"
     )
     run, program = tmp_path / "run", [str(PROGRAMS / "as_hosts.py"), "2,2", str(TRAIN), *options.split()]

@@ -158,7 +158,11 @@ def _obstacle_in(parameters: Sequence[Any], given: dict[str, Any]) -> str:
     own_call = given.get("all_reduce_comm")
     if given["all_reduce_hook"] or (own_call and type(own_call).__name__ != "DefaultAllReduce"):
         return "the script has its own hook for FSDP2's all-reduce"
-    if any(torch_private.has_hooks_after_accumulation(each.sharded_param) for each in parameters):
+    hooks = (
+        hook for each in parameters for hook in torch_private.hooks_after_accumulation(each.sharded_param)
+    )
+    # Ours only follow the pass, as that of an emulated step does.
+    if not all(str(getattr(hook, "func", hook).__module__).startswith("pushreduce.") for hook in hooks):
         return "the script uses its gradients during the backward pass"
     if not given["unsharded_grads"][0].is_floating_point():
         return "the gradients are complex"
