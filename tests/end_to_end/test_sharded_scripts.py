@@ -20,6 +20,7 @@ from slow_cases import slow
     [
         slow("2,1", "equals_unsharded_in_all_settings a_step_moves_only_the_weights_that_it_sends"),
         slow("2,2", "the_default_is_synchronous hosts_average_whatever_the_script_calls"),
+        slow("2,2", "a_prepared_loop_takes_one_machines_steps"),
         slow("2,1", "refusals waiting_hosts_assist_the_others"),
         slow("3,2", "equals_unsharded other_placements hosts_start_from_the_first"),
         slow(

@@ -221,6 +221,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 automatic = SynchronousChoice(ranks, model, wrapped, job)
             else:
                 automatic = TimedChoice(name, ranks, model, wrapped, job, **agreed_settings)
+        elif is_sharded(model) and algorithms.spec(algorithm).is_baseline:
+            from pushreduce.engine.sharding.synchronous import refuse_unequal_hosts  # Only sharding needs it.
+
+            # `auto` waits until the first pass, because a loaded state may hold another choice.
+            refuse_unequal_hosts(ranks.allgather(ranks.local_size))
         self._automatic = automatic
         self.leave_trainers_consensus: Callable[[], None] | None = None
         """Leaves the `consensus()` that a trainer has entered for a script's hooks, which may go on training."""

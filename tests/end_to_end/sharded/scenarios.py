@@ -173,6 +173,27 @@ def hosts_average_whatever_the_script_calls():
     assert 0.01 < (gradient(whole, compression="4bit:factored") - exact).norm() / exact.norm() < 0.2
 
 
+def a_prepared_loop_takes_one_machines_steps():
+    inputs = torch.randn(44, 16, generator=torch.Generator().manual_seed(0))
+    results = []
+    for is_sharded in False, True:
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 16))
+        loader = torch.utils.data.DataLoader(inputs, 12)
+        if is_sharded:
+            fully_shard(model, mesh=MESH)
+        optimizer = torch.optim.SGD(model.parameters(), 0.5)
+        if is_sharded:
+            optimizer = DistributedOptimizer(optimizer, model, "allreduce")
+            loader = optimizer.prepare(loader)
+        for batch in loader:
+            optimizer.zero_grad()
+            nn.functional.mse_loss(model(batch), batch).backward()
+            optimizer.step()
+        results.append(end(model, optimizer) if is_sharded else weights_of(model))
+    assert distance(*results) < 1e-9, distance(*results)
+
+
 def equals_unsharded():
     compare("lasgd 2bit", max_grad_norm=0.1)
     compare("streaming")
