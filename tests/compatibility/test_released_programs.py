@@ -69,7 +69,7 @@ def test_the_examples_and_the_programs_for_trainers(program: Path, tmp_path: Pat
 @stored_as("documented_sharding.py")
 def test_the_program_that_shards_its_model(program: Path, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
-    on_real_hosts("2,1", program)
+    on_real_hosts("2,2", program)  # On unequal hosts, the changelog tells its "auto" to become "streaming".
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(64, 128), torch.nn.ReLU(), torch.nn.Linear(128, 10))
     inputs = torch.randn(1024, 64)
