@@ -91,10 +91,12 @@ class OnGpu(torch.Tensor):
             assert current_stream() is not default_stream
             target, source = (each.as_subclass(torch.Tensor) for each in arguments[:2])
             current_stream().queue.append(torch.inference_mode()(partial(torch.Tensor.copy_, target, source)))
-            current_stream().has_new_copy = isinstance(arguments[0], OnGpu)
+            if isinstance(arguments[0], OnGpu):
+                current_stream().has_new_copy = True
             return arguments[0]
-        if vars(current_stream()).pop("has_new_copy", False):
-            current_stream().record_event().query()  # A kernel follows the copies on its own stream.
+        with _lock:  # Several threads share a stream, and none may compute while another runs its copies.
+            if vars(current_stream()).pop("has_new_copy", False):
+                current_stream().record_event().query()  # A kernel follows the copies on its own stream.
         if function is torch.Tensor.add_:
             streams_of_sums.append(current_stream())
         return super().__torch_function__(function, types, arguments, keywords)
