@@ -3,9 +3,9 @@
 
 # The versions of the MPI packages on PyPI.
 # shellcheck disable=SC2034
-mpich_version=$(sed -n 's/^MPICH_VERSION = "\(.*\)"$/\1/p' "${root:?}/src/pushreduce/cluster/horovod_build/toolchain.py")
+mpich_version=$(sed -n 's/^MPICH_VERSION = "\(.*\)"$/\1/p' "${root:?}/src/pushreduce/research/cluster/horovod_build/toolchain.py")
 # shellcheck disable=SC2034
-openmpi_version=$(sed -n 's/^OPENMPI_VERSION = "\(.*\)"$/\1/p' "$root/src/pushreduce/cluster/horovod_build/toolchain.py")
+openmpi_version=$(sed -n 's/^OPENMPI_VERSION = "\(.*\)"$/\1/p' "$root/src/pushreduce/research/cluster/horovod_build/toolchain.py")
 
 fail() {
   echo "error: $*" >&2

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Gives shell scripts the checks of pushreduce.cluster.horovod_build.toolchain, so that they can refuse before any download.
+# Gives shell scripts the checks of pushreduce.research.cluster.horovod_build.toolchain, so that they can refuse before any download.
 # Source it after environment.sh. The checks run with $python, which must be Python 3.15 or newer, or else with python3.
 
 # Runs a Python statement with the names of the toolchain module. A failed check prints one line and returns 2.
@@ -8,7 +8,7 @@ toolchain() {
   PYTHONPATH=${root:?}/src "${python:-python3}" -c "
 import sys
 from pushreduce.cli.entry import clean_exit
-from pushreduce.cluster.horovod_build.toolchain import *
+from pushreduce.research.cluster.horovod_build.toolchain import *
 with clean_exit('error'):
     $1" "${@:2}"
 }
@@ -29,5 +29,5 @@ require_cache() { toolchain 'print(require_cache())' || exit; }
 
 has_gpu() { toolchain 'sys.exit(not has_gpu())'; }
 # Prints what changes when a CUDA toolkit is installed or replaced.
-nvcc_version() { toolchain 'from pushreduce.cluster.horovod_build.cuda_toolkit import installed; print(*installed())'; }
+nvcc_version() { toolchain 'from pushreduce.research.cluster.horovod_build.cuda_toolkit import installed; print(*installed())'; }
 require_gpu() { toolchain 'require_gpu()' || exit; }

@@ -79,7 +79,7 @@ stamp=$(
   echo "$root" "$mpi" "$found" "$mpich_version" "$openmpi_version" "gpu $gpu $(! has_gpu || nvcc_version)" "$("$python" --version)"
   cd "$root"
   sha256sum requirements.txt pyproject.toml scripts/{setup,environment,horovod_needs,install_horovod}.sh \
-    src/pushreduce/cli/install_horovod.py src/pushreduce/cluster/horovod_build/*.py
+    src/pushreduce/cli/install_horovod.py src/pushreduce/research/cluster/horovod_build/*.py
 )
 if [ "$stamp" = "$(cat "$venv/setup_stamp" 2>/dev/null)" ] && "$venv/bin/python" -c 'import sys' 2>/dev/null; then
   echo "$venv is up to date ($mpi_text)"

@@ -41,7 +41,7 @@ import sysconfig
 from pathlib import Path
 
 from pushreduce.cli.entry import clean_exit
-from pushreduce.cluster.horovod_build import cuda_toolkit, target, toolchain, wheel
+from pushreduce.research.cluster.horovod_build import cuda_toolkit, target, toolchain, wheel
 
 directory, jobs = Path(sys.argv[1]), int(sys.argv[2])
 with clean_exit("error"):

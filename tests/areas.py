@@ -15,10 +15,10 @@ TESTS = Path(__file__).resolve().parent
 AREAS = {
     "ssh": "*ssh*",
     "ddp": "*ddp*",
-    "join": "*join* unit/engine/membership/*",
+    "join": "*join* unit/algorithms/membership/*",
     "trainers": "conformance/* *run_properties* *trainer* *lightning*",
     "run": (
-        "end_to_end/test_run* multi_host/test_run* unit/cluster/test_run* *unchanged_jobs* *attached* *encrypted* "
+        "end_to_end/test_run* multi_host/test_run* unit/run/test_run* *unchanged_jobs* *attached* *encrypted* "
         "*agent* *earlier_states*"
     ),
     "compatibility": "compatibility/*",
@@ -28,7 +28,7 @@ AREAS = {
     "ranks": "",
     "torch": "*torch_backend* *torch_distributed* *torchrun* *shard* *distributed_checkpoint*",
     "mpi": "*/mpi/* *mpirun* *mailbox* *horovod* end_to_end/test_sgp* end_to_end/test_startup.py",
-    "hosts": "multi_host/* unit/cluster/*",
+    "hosts": "multi_host/* unit/cluster/* unit/run/*",
     "manual": "unit/project/* end_to_end/test_documents.py *examples* *first_hour* *installed_package* *combinations*",
     "experiments": "unit/experiment_code/* unit/sweep/* *soak* *benchmark*",
     "simulation": "*simulat* *test_plan* *calibrate* *replay* *self_test*",

@@ -86,7 +86,7 @@ def cycles_per_second() -> float:
 
 def start(device: torch.device) -> Mirror:
     """Makes a mirror the default group, which pushreduce's hook takes for NCCL between two hosts."""
-    from pushreduce.integrations.ddp import compression_hook
+    from pushreduce.gradients.hooks import compression_hook
 
     mirror = Mirror(device)
     dist.Backend.register_backend("ncclmirror", lambda *_: mirror, devices=["cpu", "cuda"])

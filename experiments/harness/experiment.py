@@ -33,13 +33,13 @@ from experiments.harness.table_files import read_rows, write_table
 from pushreduce import workloads
 from pushreduce.cli import sweep
 from pushreduce.cli.entry import clean_exit
-from pushreduce.sweep import results
-from pushreduce.sweep import table as tables
-from pushreduce.sweep.curves import draw_curves
-from pushreduce.sweep.file import read_sweep_file
-from pushreduce.sweep.plan import Plan, Run, make_plan
-from pushreduce.sweep.results import Row
-from pushreduce.training.settings.run import load
+from pushreduce.research.sweep import results
+from pushreduce.research.sweep import table as tables
+from pushreduce.research.sweep.curves import draw_curves
+from pushreduce.research.sweep.file import read_sweep_file
+from pushreduce.research.sweep.plan import Plan, Run, make_plan
+from pushreduce.research.sweep.results import Row
+from pushreduce.research.training.settings.run import load
 from pushreduce.workloads.workload_spec import Metric
 
 KNOWN_TO_PLAN = "known_to_plan"

@@ -14,8 +14,8 @@ matplotlib.use("Agg")
 
 import matplotlib.pyplot as plt
 
-from pushreduce.training.reporting.curves import COLOURS, STYLE
-from pushreduce.training.reporting.intervals import half_width_95
+from pushreduce.research.training.reporting.curves import COLOURS, STYLE
+from pushreduce.research.training.reporting.intervals import half_width_95
 from pushreduce.workloads.workload_spec import Metric
 
 _COLUMNS = 2

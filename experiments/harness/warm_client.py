@@ -118,6 +118,6 @@ def _relay(connection: socket.socket, number: int) -> None:
 if __name__ == "__main__":
     hand_over(sys.argv[2], sys.argv[3:], role=sys.argv[1])
     os.execv(sys.executable, [sys.executable, *sys.argv[3:]])
-elif __name__ == "sitecustomize" and "pushreduce.integrations.run.hooks" in sys.modules:
+elif __name__ == "sitecustomize" and "pushreduce.run.trainers.hooks" in sys.modules:
     # The `sitecustomize` of `pushreduce run` has installed its hooks, and now runs the one that it hides.
     hand_over(os.path.dirname(__file__), sys.orig_argv[1:], role="worker")

@@ -1,1 +1,1 @@
-../../src/pushreduce/recipes/imagenet.yaml
+../../src/pushreduce/research/recipes/imagenet.yaml

@@ -1,1 +1,1 @@
-../../src/pushreduce/recipes/language-model.yaml
+../../src/pushreduce/research/recipes/language-model.yaml

@@ -17,7 +17,7 @@ from experiments.harness.checkout import TRAIN
 from experiments.harness.jobs import Job, python
 from experiments.harness.table_files import markdown_table, write_table
 from experiments.many_ranks import data
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.training.settings.command_line import parse
 
 HERE = Path(__file__).parent
 _NUM_RANKS = 128

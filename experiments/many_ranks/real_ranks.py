@@ -27,7 +27,7 @@ from experiments.harness.checkout import ROOT
 from experiments.harness.jobs import Job
 from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
 from pushreduce.communication.runtime.environment import find_commit
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.metrics import read_records
 
 HERE = Path(__file__).parent
 _CLUSTER, _RANKS_PER_HOST, _LINK_MBIT, _STRETCH = "many_ranks", 4, 10_000, 8

@@ -32,8 +32,8 @@ from pushreduce.communication.runtime.environment import find_commit
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import Variant
 from pushreduce.compression.setting import compression_named
+from pushreduce.research.simulation.planning import NUM_ITERATIONS, simulate_variant, variants
 from pushreduce.settings.file import dataclass_from_yaml
-from pushreduce.simulation.planning import NUM_ITERATIONS, simulate_variant, variants
 
 HERE = Path(__file__).parent
 BOUND = 0.10

@@ -16,15 +16,15 @@ from experiments.harness import timing
 from experiments.harness.rank_jobs import Rank
 from experiments.real_size.models import MODELS
 from experiments.real_size.systems import algorithm_of
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.connection import connect
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.engine.keywords import settings_of
-from pushreduce.engine.worker import build_algorithm
-from pushreduce.simulation.calibration import StepTimes
-from pushreduce.simulation.calibration_run import measure_cluster
-from pushreduce.training.compute.emulated_compute import EmulatedCompute
-from pushreduce.training.settings.training import EmulationSettings
+from pushreduce.optimizer.keywords import settings_of
+from pushreduce.research.simulation.calibration import StepTimes
+from pushreduce.research.simulation.calibration_run import measure_cluster
+from pushreduce.research.training.compute.emulated_compute import EmulatedCompute
+from pushreduce.research.training.settings.training import EmulationSettings
 
 _NUM_UNTIMED_STEPS = {"allreduce": 1, "sgp": 1}
 """The steps before a system repeats itself. The others need two, since their first step waits for no transfer."""

@@ -22,7 +22,7 @@ from experiments.real_size.memory_rank import RESERVE_BYTES
 from experiments.real_size.systems import BACKENDS, FAST_LINK_MBIT, OF_AUTO, algorithm_of
 from pushreduce import algorithms
 from pushreduce.communication.runtime.environment import find_commit
-from pushreduce.engine.keywords import settings_of
+from pushreduce.optimizer.keywords import settings_of
 
 HERE = Path(__file__).parent
 SIZES = {"20M": (256, 9), "124M": (768, 12), "1B": (2048, 18)}

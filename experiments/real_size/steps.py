@@ -22,7 +22,7 @@ from experiments.harness.table_files import markdown_table, read_rows, replace_r
 from experiments.real_size.models import MODELS
 from experiments.real_size.systems import BACKENDS, PAYLOAD_SHARE, PEERS, algorithm_of
 from pushreduce.communication.runtime.environment import find_commit
-from pushreduce.engine.keywords import settings_of
+from pushreduce.optimizer.keywords import settings_of
 
 HERE = Path(__file__).parent
 SYSTEMS = [

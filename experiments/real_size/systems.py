@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from pushreduce.algorithms.auto.candidates import streaming
-from pushreduce.engine.keywords import settings_of
+from pushreduce.optimizer.keywords import settings_of
 
 BACKENDS = {"mpi": "MPI", "torch": "gloo"}
 FAST_LINK_MBIT = 20_000

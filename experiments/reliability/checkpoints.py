@@ -19,7 +19,7 @@ from pathlib import Path
 from experiments.harness import own_results, timing
 from experiments.harness.checkout import ROOT, TRAIN
 from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.metrics import read_records
 
 HERE = Path(__file__).parent
 _KINDS = {  # By the columns background_checkpoints and is_waited_for.

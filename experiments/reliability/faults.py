@@ -29,7 +29,7 @@ from experiments.reliability.jobs import (
     ranks_of,
     started,
 )
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.metrics import read_records
 
 NUM_RANKS = 3
 ENDLESS = """

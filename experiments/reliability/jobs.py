@@ -15,10 +15,10 @@ from torch.utils._pytree import tree_leaves
 from experiments.harness.checkout import PUSHREDUCE, TRAIN
 from experiments.harness.emulated_cluster import Emulated
 from experiments.harness.jobs import Job, is_open_mpi, python
-from pushreduce.cluster.emulated.plan import MARK
-from pushreduce.cluster.supervisor import checkpoints
-from pushreduce.training.checkpointing.checkpoint import find_state_damage
-from pushreduce.training.checkpointing.verified_files import load_state, read_sealed_json
+from pushreduce.research.cluster.emulated.plan import MARK
+from pushreduce.research.cluster.supervisor import checkpoints
+from pushreduce.research.training.checkpointing.checkpoint import find_state_damage
+from pushreduce.research.training.checkpointing.verified_files import load_state, read_sealed_json
 
 FOLDER = Path(__file__).resolve().parent
 

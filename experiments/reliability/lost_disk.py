@@ -20,8 +20,8 @@ from experiments.harness.checkout import ROOT
 from experiments.harness.table_files import markdown_table, write_rows, write_table
 from experiments.slow_links.task_suite import data
 from experiments.slow_links.task_suite.plan import RULES
-from pushreduce.training.checkpointing.names import complete_checkpoints
-from pushreduce.training.reporting.summary import read_summary
+from pushreduce.research.training.checkpointing.names import complete_checkpoints
+from pushreduce.research.training.reporting.summary import read_summary
 
 HERE = Path(__file__).parent
 _SEEDS, _TIMEOUT_SECONDS = (0, 1, 2), 1800

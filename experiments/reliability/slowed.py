@@ -33,7 +33,7 @@ from experiments.reliability.jobs import (
     started,
 )
 from pushreduce import algorithms
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.metrics import read_records
 
 VARIANTS = {
     "SGD-AR": "--algorithm allreduce",

@@ -32,8 +32,8 @@ from experiments.harness.checkout import PUSHREDUCE, ROOT, TRAIN
 from experiments.harness.jobs import environment
 from experiments.harness.warm_start import warm_path
 from experiments.reliability.jobs import ranks_of
-from pushreduce.cluster.supervisor import checkpoints
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.research.cluster.supervisor import checkpoints
+from pushreduce.research.training.reporting.metrics import read_records
 
 NUM_RANKS = 8
 TRAINING = "--dataset digits --model mlp --checkpoint-every-epochs 5 --evaluate-every-epochs 20".split()

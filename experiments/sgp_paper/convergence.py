@@ -25,8 +25,8 @@ import matplotlib.pyplot as plt
 from matplotlib.axes import Axes
 
 from pushreduce.communication.runtime.environment import find_commit
-from pushreduce.training.reporting.curves import COLOURS, STYLE
-from pushreduce.training.reporting.intervals import format_interval
+from pushreduce.research.training.reporting.curves import COLOURS, STYLE
+from pushreduce.research.training.reporting.intervals import format_interval
 
 FOLDER = Path(__file__).resolve().parent
 SEEDS = range(5)

@@ -20,7 +20,7 @@ from experiments.harness.timing import describe
 from experiments.speed import pieces
 from experiments.speed.blocks import read
 from experiments.speed.tables import COLUMNS, send_ms, summarise
-from pushreduce.training.reporting.curves import COLOURS, STYLE
+from pushreduce.research.training.reporting.curves import COLOURS, STYLE
 
 REFERENCE = "SGD-AR"
 OVER_COMPUTE, OVER_REFERENCE = "iteration / compute", f"iteration / {REFERENCE}'s"

@@ -38,7 +38,7 @@ from experiments.speed.systems import SYSTEMS
 from experiments.speed.worker import Worker, updates_of_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.training.settings.training import EmulationSettings
+from pushreduce.research.training.settings.training import EmulationSettings
 
 
 def main() -> None:

@@ -26,9 +26,9 @@ from experiments.speed import pieces
 from experiments.speed.worker import BATCH_SIZE, Worker
 from pushreduce import algorithms
 from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.engine.worker import build_algorithm
-from pushreduce.training.settings.training import EmulationSettings
+from pushreduce.research.training.settings.training import EmulationSettings
 
 Hook = tuple[Any, Callable[..., Any]]
 

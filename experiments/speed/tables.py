@@ -21,7 +21,7 @@ from experiments.harness.table_files import write_rows, write_table
 from experiments.harness.timing import STATISTICS, describe, judge
 from experiments.speed import pieces
 from experiments.speed.blocks import read
-from pushreduce.training.reporting.curves import COLOURS, STYLE
+from pushreduce.research.training.reporting.curves import COLOURS, STYLE
 
 PAPER_TABLE_2 = EXPERIMENTS / "lasgd_paper" / "lasgd_table2.csv"
 COLUMNS = ("num_hosts", "algorithm", "block", "iteration_ms", "compute_ms_slowest", "compute_ms_mean")

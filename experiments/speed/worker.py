@@ -15,8 +15,8 @@ from torch.nn import functional
 
 from experiments.speed.pieces import NUM_LAYERS, WIDTH
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.training.compute.emulated_compute import EmulatedCompute
-from pushreduce.training.settings.training import EmulationSettings
+from pushreduce.research.training.compute.emulated_compute import EmulatedCompute
+from pushreduce.research.training.settings.training import EmulationSettings
 
 BATCH_SIZE = 1
 

@@ -1,1 +1,1 @@
-../../src/pushreduce/recipes/translation.yaml
+../../src/pushreduce/research/recipes/translation.yaml

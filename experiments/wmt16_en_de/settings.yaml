@@ -1,1 +1,1 @@
-../../src/pushreduce/recipes/wmt16-en-de.yaml
+../../src/pushreduce/research/recipes/wmt16-en-de.yaml

@@ -23,17 +23,14 @@ The subpackages form layers. Each may import only those that are listed before i
 | `settings` | Reading, validating and saving settings, without torch or MPI |
 | `communication` | The `Communicator` interface, and its implementations for MPI, torch.distributed and simulations |
 | `compression` | Wire formats and low-rank compression with error feedback |
-| `algorithms` | The registry, and for each algorithm its implementation, settings, oracle and cost model |
-| `engine` | The worker that runs an algorithm, `DistributedOptimizer`, and the automatic choice |
-| `workloads` | The data, models, losses and metrics of the built-in tasks |
+| `algorithms` | Each algorithm with its settings, oracle and cost model, and the worker that runs one |
+| `optimizer` | `DistributedOptimizer`, its guards, and a script's collective calls |
+| `gradients` | `DividedStep` and the communication hook, which average the gradients in every step |
 | `integrations` | Adapters for Lightning, Transformers, Accelerate and Horovod's calls |
-| `training` | The training loop, with its schedules, evaluation, checkpointing and reporting |
-| `simulation` | Calibration, prediction of training time, and the replay of recorded runs |
-| `cluster` | The launcher, the supervisor, the cluster check and the emulated cluster |
+| `workloads` | The data, models, losses and metrics of the built-in tasks |
+| `run` and `research` | `pushreduce run`, and the program `train` with its tools. Neither imports the other |
 | `self_test` | The check of an installation, on real processes |
 | `cli` | The `pushreduce` command |
-
-`recipes` holds ready-made settings files.
 """
 
 from __future__ import annotations
@@ -45,22 +42,8 @@ if TYPE_CHECKING:
     from pushreduce.algorithms.base.shared_settings import GraphSettings
     from pushreduce.algorithms.base.spec import AlgorithmSpec
     from pushreduce.algorithms.families.neighbour_averaging import NeighbourAveraging
-    from pushreduce.engine.batches.loss_terms import mark_loss
-    from pushreduce.engine.divided_sampler import DividedBatchSampler
-    from pushreduce.engine.optimizer import DistributedOptimizer
-    from pushreduce.engine.process import (
-        host_mesh,
-        init,
-        local_rank,
-        local_size,
-        mean,
-        rank,
-        size,
-        time_and_traffic,
-    )
-    from pushreduce.engine.sampler import SharedBatchSampler
-    from pushreduce.integrations.ddp.compression_hook import CompressionState, compression_hook
-    from pushreduce.integrations.ddp.trainer_hook import compress_gradients
+    from pushreduce.gradients.hooks.compression_hook import CompressionState, compression_hook
+    from pushreduce.gradients.hooks.trainer_hook import compress_gradients
     from pushreduce.integrations.horovod_style import (
         Average,
         Max,
@@ -76,6 +59,20 @@ if TYPE_CHECKING:
         broadcast_optimizer_state,
         broadcast_parameters,
     )
+    from pushreduce.optimizer.batches.loss_terms import mark_loss
+    from pushreduce.optimizer.divided_sampler import DividedBatchSampler
+    from pushreduce.optimizer.optimizer import DistributedOptimizer
+    from pushreduce.optimizer.process import (
+        host_mesh,
+        init,
+        local_rank,
+        local_size,
+        mean,
+        rank,
+        size,
+        time_and_traffic,
+    )
+    from pushreduce.optimizer.sampler import SharedBatchSampler
 
 __all__ = [
     "AlgorithmSpec",
@@ -113,23 +110,23 @@ __all__ = [
 
 _MODULES = {
     "AlgorithmSpec": "algorithms.base.spec",
-    "CompressionState": "integrations.ddp.compression_hook",
-    "DistributedOptimizer": "engine.optimizer",
-    "DividedBatchSampler": "engine.divided_sampler",
+    "CompressionState": "gradients.hooks.compression_hook",
+    "DistributedOptimizer": "optimizer.optimizer",
+    "DividedBatchSampler": "optimizer.divided_sampler",
     "GraphSettings": "algorithms.base.shared_settings",
     "NeighbourAveraging": "algorithms.families.neighbour_averaging",
-    "SharedBatchSampler": "engine.sampler",
-    "compress_gradients": "integrations.ddp.trainer_hook",
-    "compression_hook": "integrations.ddp.compression_hook",
-    "host_mesh": "engine.process",
-    "init": "engine.process",
-    "local_rank": "engine.process",
-    "local_size": "engine.process",
-    "mark_loss": "engine.batches.loss_terms",
-    "mean": "engine.process",
-    "rank": "engine.process",
-    "size": "engine.process",
-    "time_and_traffic": "engine.process",
+    "SharedBatchSampler": "optimizer.sampler",
+    "compress_gradients": "gradients.hooks.trainer_hook",
+    "compression_hook": "gradients.hooks.compression_hook",
+    "host_mesh": "optimizer.process",
+    "init": "optimizer.process",
+    "local_rank": "optimizer.process",
+    "local_size": "optimizer.process",
+    "mark_loss": "optimizer.batches.loss_terms",
+    "mean": "optimizer.process",
+    "rank": "optimizer.process",
+    "size": "optimizer.process",
+    "time_and_traffic": "optimizer.process",
 }
 """The module of each name that is not one of Horovod's calls. A name imports only its own module."""
 

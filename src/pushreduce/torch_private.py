@@ -2,7 +2,7 @@
 
 Four subclasses also override or call private methods of their base classes: `PassiveDDP`, `GroupCalls` with its
 handles, `SyncBatchNorm`, and `DistributedOptimizer` with `_step_supports_amp_scaling`.
-`engine/resuming/distributed_checkpoint.py` patches four private functions, and `patches.py` lists those of
+`optimizer/resuming/distributed_checkpoint.py` patches four private functions, and `patches.py` lists those of
 torch.distributed.
 """
 

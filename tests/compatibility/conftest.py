@@ -29,7 +29,7 @@ def simulate(monkeypatch: pytest.MonkeyPatch) -> Callable[..., int]:
     """Returns a function that runs `simulate` in this process, without a figure, and returns its exit code."""
     from pushreduce.cli.simulate import main
     from pushreduce.communication.runtime.health import stop_signals
-    from pushreduce.training import console
+    from pushreduce.research.training import console
 
     monkeypatch.setattr(stop_signals, "install_signal_flag", lambda *_: lambda: None)
     monkeypatch.setattr(console, "draw_curves", lambda *_: None)

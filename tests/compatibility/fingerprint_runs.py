@@ -24,10 +24,10 @@ from stopped_jobs import LOW_MEMORY, SMALL, WHITENED, slow_cluster, start_and_re
 
 from pushreduce import algorithms
 from pushreduce.communication.simulated.cluster.model import ClusterModel
-from pushreduce.simulation.simulated_run import train_simulated
-from pushreduce.training import console
-from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.simulation.simulated_run import train_simulated
+from pushreduce.research.training import console
+from pushreduce.research.training.reporting.metrics import read_records
+from pushreduce.research.training.settings.command_line import parse
 
 STREAMING = [
     each.removeprefix("--algorithm ")

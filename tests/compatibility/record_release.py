@@ -54,7 +54,7 @@ import pushreduce
 from pushreduce.algorithms import specs
 from pushreduce.cli import main as dispatcher
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.simulation.plan_view import CSV_FIELDS
+from pushreduce.research.simulation.plan_view import CSV_FIELDS
 
 LINKS = {"slow": 1e4, "medium": 4e4, "fast": 1e5}
 """The bits per second of the simulated clusters in `NAME.yaml`."""

@@ -55,7 +55,7 @@ Later releases have the name in their ledger.
 """
 ON_FREE_PORTS = """
 from pushreduce.cli.main import main
-from pushreduce.cluster.ssh import routes
+from pushreduce.run.ssh import routes
 routes.DEFAULT_PORT = 0
 main()
 """

@@ -78,7 +78,7 @@ def slow_cluster(num_hosts: int, bits_per_second: float = SLOW_BITS_PER_SECOND) 
 def on_joining_hosts(body: Callable[[Any, int], Any]) -> list[Any]:
     """Calls `body` with the communicator and the number of each of the simulated hosts a and b."""
     from experiments.slow_links.host_network import SimulatedHosts
-    from pushreduce.engine.membership import host
+    from pushreduce.algorithms.worker.membership import host
 
     world = SimulatedHosts(["a", "b"], ["a", "b"], jitter=0.0)
     with mock.patch.object(
@@ -91,7 +91,7 @@ def on_joining_hosts(body: Callable[[Any, int], Any]) -> list[Any]:
 def in_this_process() -> Iterator[None]:
     """Keeps a run from drawing its figure, and from leaving its handlers of signals and of the log behind."""
     with (
-        mock.patch("pushreduce.training.console.draw_curves"),
+        mock.patch("pushreduce.research.training.console.draw_curves"),
         mock.patch(
             "pushreduce.communication.runtime.health.stop_signals.install_signal_flag",
             return_value=lambda: None,
@@ -104,8 +104,8 @@ def in_this_process() -> Iterator[None]:
 def simulate(num_hosts: int, options: str) -> None:
     """Runs `train` on simulated hosts. Unlike `pushreduce simulate`, it also resumes a run of real ones."""
     from pushreduce.communication.simulated.cluster.model import ClusterModel
-    from pushreduce.simulation.simulated_run import train_simulated
-    from pushreduce.training.settings.command_line import parse
+    from pushreduce.research.simulation.simulated_run import train_simulated
+    from pushreduce.research.training.settings.command_line import parse
 
     cluster = ClusterModel(num_hosts, 1e5, latency_seconds=1e-3, step_seconds=0.1)
     with in_this_process():
@@ -120,8 +120,8 @@ def train_on_joining_hosts(
 ) -> list[int]:
     """Runs `train` in `runs/NAME0` and `runs/NAME1`, and returns the exit codes. The hosts get SIGTERM at that time."""
     from pushreduce.communication.runtime.environment import describe_process
-    from pushreduce.training.rank_setup import run_rank
-    from pushreduce.training.settings.command_line import parse
+    from pushreduce.research.training.rank_setup import run_rank
+    from pushreduce.research.training.settings.command_line import parse
     from pushreduce.workloads import build_workload
 
     def train(communicator: Any, index: int) -> int:
@@ -228,7 +228,7 @@ def resume_run(name: str) -> dict[str, Any]:
 
 
 def result_of_run(folder: Path) -> dict[str, Any]:
-    from pushreduce.training.reporting.metrics import read_records
+    from pushreduce.research.training.reporting.metrics import read_records
 
     evaluations = [
         each for each in read_records(folder / "metrics.rank0.jsonl") if each["kind"] == "evaluation"

@@ -11,10 +11,10 @@ from optimizer_program import build
 
 from pushreduce.cli import compare
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.research.training.checkpointing.verified_files import read_sealed_json, write_sealed_json
+from pushreduce.research.training.settings.command_line import parse
 from pushreduce.settings.format_version import FORMAT, FormatError, check_format
 from pushreduce.settings.section import SettingsError
-from pushreduce.training.checkpointing.verified_files import read_sealed_json, write_sealed_json
-from pushreduce.training.settings.command_line import parse
 
 NEWER = FORMAT + 1
 REFUSAL = (

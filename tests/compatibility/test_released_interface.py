@@ -14,12 +14,12 @@ from slow_cases import slow_except
 from stopped_jobs import SMALL
 from stored import PROMISED, RELEASE_NAMES, RELEASES, interface_of
 
-from pushreduce.simulation.plan_view import CSV_FIELDS
-from pushreduce.sweep.file import read_sweep_file
-from pushreduce.sweep.plan import make_plan
-from pushreduce.sweep.results import rows_of
-from pushreduce.training.reporting.comparison import read_settings
-from pushreduce.training.settings import command_line
+from pushreduce.research.simulation.plan_view import CSV_FIELDS
+from pushreduce.research.sweep.file import read_sweep_file
+from pushreduce.research.sweep.plan import make_plan
+from pushreduce.research.sweep.results import rows_of
+from pushreduce.research.training.reporting.comparison import read_settings
+from pushreduce.research.training.settings import command_line
 
 DUPLICATES = {
     "summary.json": {"images_per_second"},
@@ -87,7 +87,7 @@ def test_only_documented_names_are_recorded() -> None:
     } <= names
     assert any(name.endswith(":WeightAveraging") for name in names)
     assert "pushreduce:DistributedOptimizer.state_keeper" not in names
-    assert not [name for name in names if name.startswith("pushreduce.engine")]
+    assert not [name for name in names if name.startswith("pushreduce.optimizer")]
 
 
 def test_documented_options_are_accepted(monkeypatch: pytest.MonkeyPatch) -> None:

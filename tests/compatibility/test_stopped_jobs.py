@@ -32,9 +32,9 @@ from stopped_jobs import (
 from stored import RELEASE_NAMES, RELEASES, unpack
 
 from pushreduce.algorithms.auto.joining_choice import first_choice
-from pushreduce.training.global_batches import DividedOrder
-from pushreduce.training.run import Run
-from pushreduce.training.shared_data import SharedOrder
+from pushreduce.research.training.global_batches import DividedOrder
+from pushreduce.research.training.run import Run
+from pushreduce.research.training.shared_data import SharedOrder
 
 ON_OTHER_RANKS = ("pace/other-hosts", "join/alone", "fsdp/unsharded")
 
@@ -125,7 +125,7 @@ def test_a_script_resumes(name: str, stored: Stored, monkeypatch) -> None:
             choice = first_choice(optimizer, outer)
             return replace(choice, candidate=choice.candidate.with_settings(outer_floor=0.0))
 
-        monkeypatch.setattr("pushreduce.engine.automatic_choice.first_choice", earlier)
+        monkeypatch.setattr("pushreduce.optimizer.choice.automatic_choice.first_choice", earlier)
     stored.assert_reached(f"states/{name}", resume_state(stored.program, name))
 
 

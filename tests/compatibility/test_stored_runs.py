@@ -17,11 +17,11 @@ from slow_cases import slow
 from stored import RELEASE_NAMES, RELEASES, interface_of, on_private_disks, unpack
 
 from pushreduce.cli import compare, replay
+from pushreduce.research.training.reporting.curves import STYLE
+from pushreduce.research.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.summary import read_summary, summarise
+from pushreduce.research.training.settings.run import load
 from pushreduce.settings.format_version import FORMAT
-from pushreduce.training.reporting.curves import STYLE
-from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.reporting.summary import read_summary, summarise
-from pushreduce.training.settings.run import load
 
 RUNS = [(release, name) for release in RELEASE_NAMES for name in interface_of(release)["runs"]]
 WITH_PRIVATE_DISKS = [name for name in RELEASE_NAMES if (RELEASES / name / "private_disks.tar.xz").exists()]

@@ -9,7 +9,7 @@ import torch
 from stored import RELEASES, unpack
 from unchanged_jobs import CASES, assert_same_result, resume
 
-from pushreduce.integrations.run import state_file
+from pushreduce.run.trainers import state_file
 
 every_case = pytest.mark.parametrize("case", CASES)
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from pushreduce.training.run_directory import RunDirectory, for_joining
-from pushreduce.training.settings.command_line import Request
+from pushreduce.research.training.run_directory import RunDirectory, for_joining
+from pushreduce.research.training.settings.command_line import Request
 
 COMMAND = "--join localhost --algorithm auto"
 

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import torch
 from stopped_jobs import SOURCE, reserve_port, start_command, with_warm_workers
 
-from pushreduce.integrations.run import state_file
+from pushreduce.run.trainers import state_file
 
 HERE = Path(__file__).resolve().parent
 SCRIPT, SIBLING, ARGUMENTS_FILE = "unchanged_trainer.py", "unchanged_rows.py", "arguments.json"

@@ -8,7 +8,7 @@ import torch
 from launch import ROOT, TRAIN, python, start_command, under_cold_launcher
 from ports import reserve_port
 
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.metrics import read_records
 
 SECRET, NUM_IMAGES = "a secret for tests", 1433
 ENDLESS = "--epochs", "1000"

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from PIL import Image
 
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.metrics import read_records
 
 
 def steps(run: Path, rank: int = 0) -> list[dict[str, Any]]:

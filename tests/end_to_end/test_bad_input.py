@@ -19,7 +19,7 @@ from pushreduce.cli import train
 from pushreduce.communication.runtime import connection
 from pushreduce.communication.runtime.health import shutdown, stop_signals
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training import rank_setup
+from pushreduce.research.training import rank_setup
 
 
 def assert_refused(finished: Finished, *words: str) -> None:

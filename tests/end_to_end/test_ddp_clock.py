@@ -6,9 +6,9 @@ PROGRAM = """
 import contextlib, types, torch, torch.distributed as dist
 from torch.utils.checkpoint import checkpoint
 import pushreduce
-from pushreduce.engine import process
-from pushreduce.engine.collectives.coordinator import coordinator_of
-from pushreduce.integrations.ddp import torch_group
+from pushreduce.optimizer import process
+from pushreduce.algorithms.worker.coordinator import coordinator_of
+from pushreduce.run.ddp import torch_group
 
 pushreduce.init(backend="torch", process_group=False)
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)

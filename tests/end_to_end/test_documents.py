@@ -28,7 +28,7 @@ import pushreduce
 from experiments.harness.readme_tables import documents
 from experiments.harness.warm_start import warm_path
 from pushreduce.cli.main import COMMANDS, parser_of
-from pushreduce.training.settings import command_line
+from pushreduce.research.training.settings import command_line
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = sorted(documents(ROOT), key=lambda path: path.parent == ROOT)

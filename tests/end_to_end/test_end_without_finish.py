@@ -21,7 +21,7 @@ from pushreduce.communication.runtime import connection
 communicator = connection.connect()
 import torch
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
-from pushreduce.engine.worker import build_algorithm
+from pushreduce.algorithms.worker.worker import build_algorithm
 
 shutdown._EXIT_PATIENCE_SECONDS = 0.5
 rank = communicator.rank

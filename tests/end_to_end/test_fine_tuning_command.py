@@ -9,7 +9,7 @@ from launch import ROOT, TRAIN, launched, python, run_command
 from tiny_pretrained import save_chats, save_model
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.metrics import read_records
 
 TEMPLATE = (
     "{% for m in messages %}<{{ m.role }}>{{ m.content }}{% endfor %}"

@@ -9,9 +9,9 @@ from slow_cases import slow
 PROGRAM = """
 import torch, torch.distributed
 from pushreduce.algorithms.lasgd.algorithm import LASGD
-from pushreduce.engine.host_worker import HostWorker
-from pushreduce.engine import host_weights
-from pushreduce.engine.host_exchange import DeviceExchange
+from pushreduce.algorithms.worker.host_worker import HostWorker
+from pushreduce.algorithms.worker import host_weights
+from pushreduce.algorithms.worker.host_exchange import DeviceExchange
 from pushreduce.communication.runtime.health.shutdown import shut_down
 from pushreduce.communication.mpi.connection import connect
 

@@ -61,8 +61,10 @@ def installation(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
 def test_the_wheel_has_the_package_data_and_no_experiments(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         names = {name for name in archive.namelist() if ".dist-info/" not in name}
-    recipes = {f"pushreduce/recipes/{name}.yaml" for name in ("imagenet", "wmt16-en-de", "language-model")}
-    assert names >= {"pushreduce/py.typed", "pushreduce/simulation/accuracies.csv", *recipes}
+    recipes = {
+        f"pushreduce/research/recipes/{name}.yaml" for name in ("imagenet", "wmt16-en-de", "language-model")
+    }
+    assert names >= {"pushreduce/py.typed", "pushreduce/research/simulation/accuracies.csv", *recipes}
     assert {name.split("/")[0] for name in names} == {"pushreduce"}
     assert not [name for name in names if {"experiments", "benchmark", "corpora"} & set(Path(name).parts)]
 

@@ -14,7 +14,7 @@ from joining_hosts import (
 )
 from launch import ROOT, launched, python
 
-from pushreduce.engine.membership.ledger import Ledger
+from pushreduce.algorithms.worker.membership.ledger import Ledger
 
 IMAGES_OF_EXAMPLE = 1541
 

@@ -14,7 +14,7 @@ from joining_hosts import (
 from joining_hosts import hosts as hosts
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.metrics import read_records
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from launch import ROOT, is_open_mpi, run_command
 
-from pushreduce.cluster import hostfile
+from pushreduce.research.cluster import hostfile
 
 HOSTFILES = ROOT / "hostfiles"
 FOUR_HOSTS = "node01:8,node02:8,node03:8,node04:8"

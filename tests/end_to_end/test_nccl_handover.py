@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 from launch import python, run_command
 
-from pushreduce.engine.collectives import nccl_handover
+from pushreduce.optimizer.collectives import nccl_handover
 
 PROGRAM = """
 import sys

@@ -44,7 +44,7 @@ def step(model, optimizer):
 threading.setprofile(note)
 if sys.argv[1] == "train":
     from pushreduce.cli.train import main
-    from pushreduce.training.loop import TrainingLoop
+    from pushreduce.research.training.loop import TrainingLoop
 
     TrainingLoop._step = lambda self, step=TrainingLoop._step: watched(step, self) if self.num_steps else step(self)
     with contextlib.suppress(SystemExit):
@@ -96,11 +96,11 @@ EARLY = range(5, 16)
 SETTLED = range(66, 77)
 IN_4_BITS = ("--algorithm", "allreduce", "--setting", "compression=4bit:factored")
 OF_UNEQUAL_WEIGHTS = {
-    "engine/guards/final_consensus.py",
-    "engine/guards/masked_gradients.py",
-    "engine/guards/master_weights.py",
-    "engine/guards/replaced_weights.py",
-    "engine/model_state/held_entries.py",
+    "optimizer/guards/final_consensus.py",
+    "optimizer/guards/masked_gradients.py",
+    "optimizer/guards/master_weights.py",
+    "optimizer/guards/replaced_weights.py",
+    "optimizer/model_state/held_entries.py",
 }
 """The guards that all-reduce SGD does not need."""
 
@@ -142,7 +142,7 @@ def test_a_step_enters_no_adapter_and_follows_the_code_tour(caller, launcher, tm
     if caller == "train":
         assert files_of_tour("LASGD") <= files
         imported = {each for path in tmp_path.glob("imported*") for each in json.loads(path.read_text())}
-        assert "pushreduce.engine.worker" in imported
+        assert "pushreduce.algorithms.worker.worker" in imported
         assert not imported & forbidden_for_papers()
 
 

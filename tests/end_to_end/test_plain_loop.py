@@ -11,7 +11,7 @@ from launch import run
 from run_files import losses, model
 from torch.nn import functional
 
-from pushreduce.training.settings.run import load
+from pushreduce.research.training.settings.run import load
 from pushreduce.workloads import build_workload
 
 ARGUMENTS = (

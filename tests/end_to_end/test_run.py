@@ -22,7 +22,7 @@ PYTHONS = os.environ.get("PUSHREDUCE_TEST_OTHER_PYTHON", sys.executable), sys.ex
 WITHOUT_COST = """
 import hashlib
 from pushreduce.cli.main import main
-from pushreduce.cluster.run import agent, rendezvous
+from pushreduce.run.agent import agent, rendezvous
 rendezvous._SECONDS_TO_REGROUP = -1e9
 agent._SECONDS_TO_LOOK_AROUND = 0
 agent._SECONDS_TO_RECONNECT = 2

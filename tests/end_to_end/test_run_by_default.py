@@ -59,6 +59,6 @@ def test_a_slow_link_gives_nearly_one_machines_model(options, line, hosts, monke
 
 
 def test_the_agent_does_not_delay_the_script_by_importing_torch(tmp_path):
-    code = "import sys, pushreduce.cli.main, pushreduce.cluster.run.agent; assert 'torch' not in sys.modules"
+    code = "import sys, pushreduce.cli.main, pushreduce.run.agent.agent; assert 'torch' not in sys.modules"
     done = run_command([sys.executable, "-c", code], cwd=tmp_path, timeout_seconds=SECONDS)
     assert done.exit_code == 0, done.output

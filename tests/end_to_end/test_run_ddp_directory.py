@@ -83,7 +83,7 @@ if is_first:
 dist.barrier()
 """
 STALLING = """
-from pushreduce.cluster.sharing.outbox import Outbox
+from pushreduce.run.sharing.outbox import Outbox
 
 def serve(self, peer, pull, serve=Outbox.serve):
     if pull.offset and "checkpoint-6" in (self._record.file_with(pull.digest) or ""):
@@ -95,8 +95,8 @@ Outbox.serve = serve
 """
 SLOW_LINK = """
 import time
-from pushreduce.cluster.run import signal_relay
-from pushreduce.cluster.sharing.outbox import Outbox
+from pushreduce.run.agent import signal_relay
+from pushreduce.run.sharing.outbox import Outbox
 
 def serve(self, peer, pull, serve=Outbox.serve):
     time.sleep(0.5)

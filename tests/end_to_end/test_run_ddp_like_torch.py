@@ -61,8 +61,8 @@ while unwaited != 2:
 """
 TIMEOUTS = """
 from pushreduce.communication.torch_distributed.communicator import time_limit_seconds
-from pushreduce.engine import process
-from pushreduce.engine.collectives.coordinator import coordinator_of
+from pushreduce.optimizer import process
+from pushreduce.algorithms.worker.coordinator import coordinator_of
 
 def limits():
     return {time_limit_seconds(), coordinator_of(process.own_communicator())._channel.time_limit_seconds}

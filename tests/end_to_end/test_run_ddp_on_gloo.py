@@ -20,7 +20,7 @@ ONE_HOST = ("--min-hosts", "1", "--processes", "2", "--ddp")
 HABITS = ["usual", "scaler", "skipping", "subclass", "two_optimizers", "static_graph"]
 IMPATIENT = """
 import runpy, sys
-from pushreduce.integrations.ddp import torch_group
+from pushreduce.run.ddp import torch_group
 
 torch_group._SECONDS_TO_FINISH = 3
 runpy.run_path(sys.argv.pop(1), run_name="__main__")

@@ -82,7 +82,7 @@ def test_a_hosts_own_error_shows_again_without_the_newcomer(hosts, disks):  # no
 
 
 def test_a_broken_connection_restarts_the_job_until_it_breaks_too_often(hosts, disks, monkeypatch):  # noqa: F811
-    without_wait = "from pushreduce.cluster.run import script\nscript._SECONDS_TO_LEARN_CAUSE = 0"
+    without_wait = "from pushreduce.run.agent import script\nscript._SECONDS_TO_LEARN_CAUSE = 0"
     monkeypatch.setattr(test_run, "WITHOUT_COST", without_wait + test_run.WITHOUT_COST)
     jobs = start_both(hosts)
     (disks[1] / "reset").touch()

@@ -8,7 +8,7 @@ import pytest
 from test_run import EXACT, FINETUNE, await_text, finish, hosts, warnings_in  # noqa: F401
 from tiny_pretrained import save_model
 
-from pushreduce.integrations.run import state_file
+from pushreduce.run.trainers import state_file
 
 pytestmark = pytest.mark.slow
 

@@ -31,7 +31,7 @@ echo "GPU 0: NVIDIA L4 (UUID: GPU-1)"
 WITH_LEASE = """
 import os, shutil
 from pushreduce.cli.main import main
-from pushreduce.cluster.ssh import installation, routes, supervisor
+from pushreduce.run.ssh import installation, routes, supervisor
 
 def copy_with_bytecode(host, copy_code=installation._copy_code):
     copy_code(host)

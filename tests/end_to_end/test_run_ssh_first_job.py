@@ -8,9 +8,9 @@ import pytest
 from test_run import await_text, finish
 from test_run_ssh import SSH, terminal  # noqa: F401
 
-from pushreduce.cluster import ssh_config
-from pushreduce.cluster.ssh import connection
-from pushreduce.cluster.ssh.targets import parse_targets
+from pushreduce.run.ssh import connection
+from pushreduce.run.ssh.targets import parse_targets
+from pushreduce.settings import ssh_config
 
 WITH_LOGIN = SSH.replace('sh -c "exec $2"', 'sh -c "[ ! -e login ] || . ./login; exec $2"')
 NVIDIA_SMI = """#!/bin/sh

@@ -70,7 +70,7 @@ def test_a_host_that_returns_after_the_end_does_not_start_the_job_again(hosts, w
     assert "The job goes on with" in finish([first], 143)[0]
     later_hold.unlink()
     assert finish([second])[0].count("a request for the Hub") == 3
-    short_search = "from pushreduce.cluster.run import agent\nagent._SECONDS_TO_FIND_JOB = 1"
+    short_search = "from pushreduce.run.agent import agent\nagent._SECONDS_TO_FIND_JOB = 1"
     monkeypatch.setattr(test_run, "WITHOUT_COST", short_search + test_run.WITHOUT_COST)
     assert "take the model from one of them" in finish([hosts.start(0, *words)], 2)[0]
     for output in finish(hosts.start_both(*words), 2):

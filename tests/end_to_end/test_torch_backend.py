@@ -105,7 +105,7 @@ def test_unusual_ranks_do_not_disturb_each_other(tmp_path):
     body = """
 import multiprocessing, threading
 from pushreduce.communication.interface.averages import SEGMENT_BYTES
-from pushreduce.engine.process import own_communicator
+from pushreduce.optimizer.process import own_communicator
 
 def fail_in_a_thread():
     thread = threading.Thread(target=lambda: 1 / 0)
@@ -197,7 +197,7 @@ MISTAKES = {
         "cannot send an object of type ReLU",
     ),
     "averages of different sizes": (
-        "from pushreduce.engine.process import own_communicator\n"
+        "from pushreduce.optimizer.process import own_communicator\n"
         "own_communicator().average(torch.ones(1 + pushreduce.rank()), 'x')",
         r"differ in 'x' \(rank 0: average of float32, 1 elements; rank 1: .* 2 elements\)",
     ),

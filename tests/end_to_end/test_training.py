@@ -15,7 +15,7 @@ from run_files import checkpoints, last_evaluation, losses, model, steps
 from slow_cases import slow_except
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from pushreduce.training.settings.run import load, run_settings
+from pushreduce.research.training.settings.run import load, run_settings
 
 SUMMARY_FIELDS = [
     "algorithm",

@@ -16,8 +16,8 @@ import pytest
 from emulated import assert_oracle_agrees, status, wait_until, warm_training
 from test_launchers import mpirun_hosts
 
-from pushreduce.cluster.emulated import plan
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.research.cluster.emulated import plan
+from pushreduce.research.training.reporting.metrics import read_records
 
 STEP_SECONDS = 0.1
 SLOWNESS, STRETCH = 2.5, 1.5

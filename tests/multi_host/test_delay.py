@@ -10,8 +10,8 @@ import pytest
 from emulated import processes_in, status, wait_until
 from test_cluster_lifecycle import assert_nothing_is_left, inodes
 
-from pushreduce.cluster.emulated import namespaces
-from pushreduce.cluster.emulated.plan import UserError
+from pushreduce.research.cluster.emulated import namespaces
+from pushreduce.research.cluster.emulated.plan import UserError
 
 DELAY_MS, JITTER_MS, STRETCH = 12.5, 2, 2
 ROUNDING_MS = 3

@@ -20,7 +20,7 @@ from conftest import NUM_HOSTS
 from emulated import TRAIN, assert_oracle_agrees, environment, python, warm_training
 
 from pushreduce.communication.mpi.startup.mpi_settings import launcher_is_open_mpi
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.metrics import read_records
 
 HOSTS = [f"node{index}" for index in range(NUM_HOSTS)]
 NUM_WATCHED_HOSTS = 2

@@ -12,7 +12,7 @@ from experiments.slow_links.unchanged_script.ssh_hosts import (
     close_ports,
     python_without_pushreduce,
 )
-from pushreduce.cluster.emulated import secure_shell
+from pushreduce.research.cluster.emulated import secure_shell
 
 pytestmark = pytest.mark.skipif(
     not shutil.which("nft") or secure_shell.choose("auto") != "sshd",

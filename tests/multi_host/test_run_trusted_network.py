@@ -9,7 +9,7 @@ from emulated import ROOT
 
 from experiments.slow_links.unchanged_script.hosts import RunHosts
 from experiments.slow_links.unchanged_script.ssh_hosts import SshTerminal, close_ports
-from pushreduce.cluster.emulated import secure_shell
+from pushreduce.research.cluster.emulated import secure_shell
 
 SCRIPT = ROOT / "tests/end_to_end/unchanged/for_torchrun.py"
 ONLY_THE_AGENTS_PORT = (

@@ -11,8 +11,8 @@ import pytest
 from emulated import IMPATIENT_TRAIN, TRAIN, processes_in, wait_until
 
 from experiments.harness.checkout import PUSHREDUCE
-from pushreduce.cluster.supervisor import checkpoints
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.research.cluster.supervisor import checkpoints
+from pushreduce.research.training.reporting.metrics import read_records
 
 TRAINING = "--model mlp --emulated-step-seconds 0.02 --epochs 1e6 --checkpoint-every-epochs 1 --run-dir run"
 

@@ -10,7 +10,7 @@ from choices_of_auto import CHOICES
 from torch import nn
 
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE
-from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.optimizer.optimizer import DistributedOptimizer
 
 ISOLOCO, PIPESGD, LASGD = CHOICES["adam"][0], CHOICES["sgd"][0], CHOICES["muon"][0]
 

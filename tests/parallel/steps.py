@@ -11,8 +11,8 @@ import torch
 from variants import Trial
 
 from pushreduce.algorithms.base.algorithm import Algorithm, Recorder
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.engine.worker import build_algorithm
 
 SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True, "weight_decay": 1e-3}
 

@@ -17,8 +17,8 @@ from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.oracles import global_view
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.worker import build_algorithm
 
 WIDTH, MEGABYTE = 64, 1 << 20
 FORMATS = ["bfloat16", "float16", "8bit", "4bit", "2bit:hadamard", "1bit", "topk:0.1", "lowrank:2"]

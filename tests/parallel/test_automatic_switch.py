@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import nn
 
-from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.engine.speed.step_clock import NUM_TIMED_STEPS
+from pushreduce.optimizer.optimizer import DistributedOptimizer
+from pushreduce.optimizer.speed.step_clock import NUM_TIMED_STEPS
 
 pytestmark = pytest.mark.real
 WIDTH, NUM_LAYERS = 16, 4

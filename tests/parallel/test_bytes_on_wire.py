@@ -7,10 +7,10 @@ import torch
 
 from pushreduce import algorithms
 from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.worker.host_worker import HostWorker
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.host_worker import HostWorker
-from pushreduce.engine.keywords import settings_of
-from pushreduce.engine.worker import build_algorithm
+from pushreduce.optimizer.keywords import settings_of
 
 WIDTH, NUM_STEPS = 256, 8
 MODEL_BYTES = 4 * WIDTH**2

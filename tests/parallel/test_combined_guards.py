@@ -12,8 +12,8 @@ from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.engine.resuming import distributed_checkpoint, plain_optimizer
+from pushreduce.optimizer.optimizer import DistributedOptimizer
+from pushreduce.optimizer.resuming import distributed_checkpoint, plain_optimizer
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
 

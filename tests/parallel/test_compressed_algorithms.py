@@ -13,9 +13,9 @@ from torch.nn.utils import parameters_to_vector
 
 from pushreduce import algorithms
 from pushreduce.algorithms.oracles.global_view import SGD
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.keywords import settings_of
-from pushreduce.engine.worker import build_algorithm
+from pushreduce.optimizer.keywords import settings_of
 
 DILOCO = {"local_steps": 2, "outer": "nesterov", "outer_lr": 0.7, "outer_momentum": 0.9}
 CASES = [

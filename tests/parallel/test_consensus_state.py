@@ -13,7 +13,7 @@ from torch import nn
 
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.optimizer.optimizer import DistributedOptimizer
 
 SETTINGS = {name: {"algorithm": name} for name in ("allreduce", "lasgd")} | {
     f"{family}-{index}": {"algorithm": each.algorithm, **each.settings}

@@ -9,7 +9,7 @@ from perceptron import SETTINGS, final, loss, network, train, values, with_setti
 from torch import nn
 
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.optimizer.optimizer import DistributedOptimizer
 
 
 def wrap(communicator, model, **settings):

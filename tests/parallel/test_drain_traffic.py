@@ -11,8 +11,8 @@ import torch
 from choices_of_auto import NOT_WHITENED, WHITENED
 from test_compressed_algorithms import DILOCO, build, new_model, train, vector
 
+from pushreduce.algorithms.worker.optimizer_broadcast import broadcast_optimizer_state
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.optimizer_broadcast import broadcast_optimizer_state
 
 LASGD = ("lasgd", {"compression": "2bit:hadamard"})
 NUM_ELEMENTS = len(vector(new_model()))

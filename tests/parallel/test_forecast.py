@@ -17,8 +17,8 @@ from pushreduce import DistributedOptimizer
 from pushreduce.algorithms.oracles.global_view import Adam
 from pushreduce.algorithms.pipesgd.oracle import replay
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.worker import build_algorithm
 
 INPUTS = torch.randn(160, 32, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 LABELS = INPUTS[:, :20].argmax(1)

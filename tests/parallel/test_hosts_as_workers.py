@@ -15,11 +15,11 @@ from variants import Trial, trials
 from pushreduce import algorithms
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.oracles import global_view
+from pushreduce.algorithms.worker import host_weights
+from pushreduce.algorithms.worker.host_exchange import DeviceExchange
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.devices import host_memory
-from pushreduce.engine import host_weights
-from pushreduce.engine.host_exchange import DeviceExchange
-from pushreduce.engine.worker import build_algorithm
 
 SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True, "weight_decay": 1e-3}
 

@@ -9,7 +9,7 @@ from slow_cases import slow_except
 from variants import ONE_PER_FAMILY, UNBOUNDED_STALENESS, trials
 
 from pushreduce.algorithms.components.averaged_gradients import Contributions
-from pushreduce.engine.worker import build_algorithm
+from pushreduce.algorithms.worker.worker import build_algorithm
 
 
 def train(communicator, trial, rate_of_step, num_steps=100):

@@ -11,7 +11,7 @@ from torch import nn
 from variants import Trial, with_hosts
 
 from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
-from pushreduce.training.moving_average import MovingAverage
+from pushreduce.research.training.moving_average import MovingAverage
 
 DECAY, SAMPLES = 0.7, 12
 

@@ -11,7 +11,7 @@ import torch
 from slow_cases import slow_except
 from variants import MOVES_THE_MEAN, ONE_PER_FAMILY, TIMING_DEPENDENT, trials
 
-from pushreduce.engine.worker import build_algorithm
+from pushreduce.algorithms.worker.worker import build_algorithm
 
 ALONE = ("preduce",)  # It cannot run beside another algorithm.
 PAIRS = [pytest.param([trial.values[0]] * 2, id=trial.id, marks=trial.marks) for trial in trials(but=ALONE)]

@@ -10,8 +10,8 @@ from variants import MOVES_THE_MEAN, trials
 
 from pushreduce import algorithms
 from pushreduce.algorithms.base.finite import sum_of
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.worker import build_algorithm
 
 SGD_AR = (algorithms.spec("allreduce"), None)
 

@@ -14,9 +14,9 @@ from torch.optim import lr_scheduler, swa_utils
 from variants import MOVES_THE_MEAN, ONE_PER_FAMILY, keywords, trials
 
 import pushreduce
-from pushreduce.engine.keywords import settings_of
-from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.engine.worker import build_algorithm
+from pushreduce.algorithms.worker.worker import build_algorithm
+from pushreduce.optimizer.keywords import settings_of
+from pushreduce.optimizer.optimizer import DistributedOptimizer
 
 SGD = {"lr": 0.02, "momentum": 0.9, "nesterov": True, "weight_decay": 1e-3}
 
@@ -513,6 +513,6 @@ def test_invalid_uses_are_refused(ranks):
 
 
 def test_use_before_init_names_the_remedy():
-    if pushreduce.engine.process._communicator is None:
+    if pushreduce.optimizer.process._communicator is None:
         with pytest.raises(RuntimeError, match=r"call pushreduce.init\(\) first"):
             pushreduce.rank()

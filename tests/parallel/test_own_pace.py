@@ -18,9 +18,9 @@ from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.algorithms.localsgd import oracle
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.oracles import global_view
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.runtime.devices.host_memory import HostMemory
 from pushreduce.communication.simulated.communicator import SimulatedCluster, SimulatedHost
-from pushreduce.engine.worker import build_algorithm
 
 OWN = LocalSGDSettings(local_steps=2, num_fragments=1, delay_steps=1, outer="whitened", pace="own")
 PLAIN = replace(OWN, outer="nesterov", low_memory=True, outer_momentum=0.0)

@@ -20,8 +20,8 @@ from pushreduce.algorithms.pipesgd.algorithm import PipeSGD
 from pushreduce.algorithms.pipesgd.oracle import replay
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.research.training.settings.command_line import parse
 from pushreduce.settings.section import SettingsError, check
-from pushreduce.training.settings.command_line import parse
 
 DAMPED, LOW_RANK = PipeSGDSettings(damped_rank=4), PipeSGDSettings(damped_rank=4, sent_rank=3)
 both = pytest.mark.parametrize("settings", [DAMPED, LOW_RANK], ids=["damped", "factored"])

@@ -17,8 +17,8 @@ from pushreduce.algorithms.oracles import global_view
 from pushreduce.algorithms.powersgd.algorithm import PowerSGD
 from pushreduce.algorithms.powersgd.oracle import replay
 from pushreduce.algorithms.powersgd.settings import PowerSGDSettings
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.worker import build_algorithm
 
 LATE, FEEDBACK = (PowerSGDSettings(matrix_rank=4, gradient_rest=rest) for rest in ("late", "feedback"))
 both = pytest.mark.parametrize("settings", [LATE, FEEDBACK], ids=["late", "feedback"])

@@ -16,9 +16,9 @@ from pushreduce.algorithms.auto.choice import Choice
 from pushreduce.algorithms.components.combined_optimizer import CombinedOptimizer
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.engine.resuming import distributed_checkpoint, plain_optimizer
-from pushreduce.engine.timed_choice import TimedChoice
+from pushreduce.optimizer.choice.timed_choice import TimedChoice
+from pushreduce.optimizer.optimizer import DistributedOptimizer
+from pushreduce.optimizer.resuming import distributed_checkpoint, plain_optimizer
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is", "error:.*(restored|called directly)")
 AUTO = Candidate("auto", {})

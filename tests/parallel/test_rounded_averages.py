@@ -16,8 +16,8 @@ from torch import nn
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.engine.worker import build_algorithm
 
 RATE, NUM_WEIGHTS, NUM_STEPS = 0.5, 100, 24
 SETTINGS = {

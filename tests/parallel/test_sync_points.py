@@ -11,8 +11,8 @@ import torch
 from slow_cases import slow_except
 from variants import ONE_PER_FAMILY, keywords, trials
 
-from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.sync_points import SyncPoints
+from pushreduce.optimizer.optimizer import DistributedOptimizer
 
 
 def build(communicator, name, settings):

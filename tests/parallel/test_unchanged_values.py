@@ -10,10 +10,10 @@ from torch.nn.utils import parameters_to_vector
 from pushreduce import algorithms
 from pushreduce.algorithms.localsgd import algorithm as local_sgd
 from pushreduce.algorithms.oracles.global_view import SGD
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.keywords import settings_of
-from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.engine.worker import build_algorithm
+from pushreduce.optimizer.keywords import settings_of
+from pushreduce.optimizer.optimizer import DistributedOptimizer
 
 OF_AUTO = [{"algorithm": each.algorithm, **each.settings} for family in CHOICES.values() for each in family]
 ISOLOCO = next(each for each in OF_AUTO if each.get("outer") == "isoloco")

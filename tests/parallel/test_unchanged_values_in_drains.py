@@ -8,7 +8,7 @@ from pushreduce.algorithms.localsgd import algorithm as local_sgd
 from pushreduce.algorithms.oracles.compressed import CompressedMean
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.compression.weight_decay import remove_decay
-from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.optimizer.optimizer import DistributedOptimizer
 
 
 def wrap(communicator, **settings):

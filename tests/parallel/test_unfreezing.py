@@ -14,7 +14,7 @@ from torch import nn
 from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.algorithms.auto.measurement import Link
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.optimizer.optimizer import DistributedOptimizer
 
 
 def plain(has_all=False):

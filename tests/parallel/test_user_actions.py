@@ -16,9 +16,9 @@ from variants import FORECAST, MOVES_THE_MEAN, ONE_PER_FAMILY, TIMING_DEPENDENT,
 import pushreduce
 from pushreduce import algorithms
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
+from pushreduce.algorithms.worker.coordinator import coordinator_of
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.collectives.coordinator import coordinator_of
-from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.optimizer.optimizer import DistributedOptimizer
 
 RATE = 0.02
 POINTS = ("before forward", "before backward", "between backward passes", "before step", "after step")

@@ -17,7 +17,7 @@ from variants import FORECAST, keywords, trials
 import pushreduce
 from pushreduce.communication.interface.errors import CoordinationError, UsageError
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.optimizer.optimizer import DistributedOptimizer
 
 every_algorithm = pytest.mark.parametrize("trial", trials())
 

@@ -16,7 +16,7 @@ def _log_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def _optimizers_of_its_own() -> None:
     """Forgets the optimizers that earlier tests have left open. Accelerate's checks would take them for this test's."""
-    if trainers := sys.modules.get("pushreduce.engine.trainers"):
+    if trainers := sys.modules.get("pushreduce.optimizer.trainers"):
         trainers.optimizers.clear()
 
 
@@ -26,5 +26,5 @@ def _runs_without_figure(monkeypatch: pytest.MonkeyPatch) -> None:
 
     The end-to-end tests check that a run draws it, and `cli/test_compare.py` checks the drawing.
     """
-    if console := sys.modules.get("pushreduce.training.console"):
+    if console := sys.modules.get("pushreduce.research.training.console"):
         monkeypatch.setattr(console, "draw_curves", lambda *_: None)

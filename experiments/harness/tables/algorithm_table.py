@@ -21,7 +21,7 @@ from experiments.harness.table_files import markdown_table, read_rows
 from experiments.harness.tables.measured_accuracies import measured_accuracies
 from pushreduce import algorithms
 from pushreduce.algorithms.base.spec import AlgorithmSpec
-from pushreduce.simulation import accuracy
+from pushreduce.research.simulation import accuracy
 
 ACCURACY, GROUPS = "fashion_mnist/algorithms/results.csv", ("8 workers, iid", "8 workers, skewed")
 """Accuracy on a simulated cluster, paired by seed."""

@@ -1,7 +1,7 @@
 """Collects the accuracies for `pushreduce plan` from the experiments whose `runs.yaml` has `known_to_plan: true`.
 
 These experiments train to the end, use one learning rate for all variants, and measure top-1.
-`pushreduce.simulation.accuracy` interprets the numbers.
+`pushreduce.research.simulation.accuracy` interprets the numbers.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from typing import Any
 
 from experiments.harness.experiment import KNOWN_TO_PLAN, read_results
 from pushreduce import algorithms
+from pushreduce.research.simulation.planning import variants
+from pushreduce.research.sweep.table import has_finished
+from pushreduce.research.training.reporting.intervals import half_width_95
+from pushreduce.research.training.settings.command_line import parse
+from pushreduce.research.training.settings.run import Settings
 from pushreduce.settings import yaml_text
-from pushreduce.simulation.planning import variants
-from pushreduce.sweep.table import has_finished
-from pushreduce.training.reporting.intervals import half_width_95
-from pushreduce.training.settings.command_line import parse
-from pushreduce.training.settings.run import Settings
 
 COLUMNS = ("options", "num_workers", "data", "points", "half_width", "seeds", "experiment")
 

@@ -16,7 +16,7 @@ from matplotlib.axes import Axes
 
 from experiments.lasgd_paper.times.cluster import CHOICES, Choice
 from experiments.lasgd_paper.times.paper import NUM_EPOCHS
-from pushreduce.training.reporting.curves import COLOURS, STYLE
+from pushreduce.research.training.reporting.curves import COLOURS, STYLE
 
 METHODS = ("SGD-AR", "SGP", "LASGD", "WLASGD")
 DECAY_EPOCHS = (30, 60, 80)

@@ -29,8 +29,8 @@ from experiments.slow_links.changing_hosts.events import inflict
 from experiments.slow_links.changing_hosts.train_hosts import SECRET, TrainHosts, capturing, hide_behind_nat
 from experiments.slow_links.fine_tuning import data
 from pushreduce.communication.runtime.environment import find_commit
-from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.reporting.summary import read_summary
+from pushreduce.research.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.summary import read_summary
 
 HERE = Path(__file__).parent
 _STEP_SECONDS, _RATES = (2.0, 1.5, 3.0), ("100mbit", "50mbit", "20mbit")

@@ -19,9 +19,9 @@ from experiments.harness.table_files import markdown_table, write_table
 from experiments.slow_links.changing_hosts import schedule
 from experiments.slow_links.host_network import SimulatedHosts, SimulatedNetwork
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
+from pushreduce.algorithms.worker.join_facts import Data
+from pushreduce.algorithms.worker.worker import Worker, build_algorithm
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.engine.join_facts import Data
-from pushreduce.engine.worker import Worker, build_algorithm
 
 HERE = Path(__file__).parent
 _STEP_SECONDS = 2.0, 4.0, 8.0

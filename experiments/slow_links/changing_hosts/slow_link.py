@@ -26,8 +26,8 @@ from experiments.slow_links.host_network import SimulatedHosts, SimulatedNetwork
 from experiments.slow_links.task_suite import data
 from experiments.slow_links.task_suite.plan import TASKS
 from experiments.slow_links.task_suite.training import rate_factor, validate
+from pushreduce.algorithms.worker.membership import grouping, host
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.engine.membership import grouping, host
 
 HERE = Path(__file__).parent
 _TASKS = "convolutional", "recurrent", "perceptron"

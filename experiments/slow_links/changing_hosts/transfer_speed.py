@@ -24,11 +24,11 @@ from experiments.harness import own_results, timing
 from experiments.harness.checkout import python_path
 from experiments.harness.emulated_cluster import Emulated
 from experiments.harness.table_files import markdown_table, write_table
+from pushreduce.algorithms.worker.membership.host import connect
+from pushreduce.algorithms.worker.membership.ledger import Ledger, Version
+from pushreduce.algorithms.worker.membership.recovery.transfers import Download, RoundLog, Upload
+from pushreduce.algorithms.worker.membership.shared_model import SharedModel
 from pushreduce.communication.interface.host_network import HostNetwork
-from pushreduce.engine.membership.host import connect
-from pushreduce.engine.membership.ledger import Ledger, Version
-from pushreduce.engine.membership.recovery.transfers import Download, RoundLog, Upload
-from pushreduce.engine.membership.shared_model import SharedModel
 
 HERE = Path(__file__).parent
 _LINKS = {"100 Mbit/s, 50 ms": ("100mbit", "50", 72), "1 Gbit/s": ("1gbit", "0", 360)}

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from experiments.harness import own_results, timing
 from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
 from experiments.slow_links.fine_tuning import data
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.metrics import read_records
 
 HERE = Path(__file__).parent
 _LENGTH, _NUM_STEPS, _TIMEOUT_SECONDS = 128, 6, 3600

@@ -12,8 +12,8 @@ import torch
 from torch import nn
 
 from experiments.slow_links.task_suite import problems
-from pushreduce.training.schedule import build_optimizer
-from pushreduce.training.settings.optimizer import OptimizerSettings
+from pushreduce.research.training.schedule import build_optimizer
+from pushreduce.research.training.settings.optimizer import OptimizerSettings
 
 HERE = Path(__file__).parent
 STEP_SECONDS, LATENCY_SECONDS = 0.5, 1e-3

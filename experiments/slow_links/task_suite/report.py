@@ -22,7 +22,7 @@ from experiments.slow_links.task_suite.plan import (
     Task,
 )
 from experiments.slow_links.task_suite.results import MIN_SPEED_UP, Comparison, Row, mean_of, read_results
-from pushreduce.training.reporting.curves import COLOURS, STYLE
+from pushreduce.research.training.reporting.curves import COLOURS, STYLE
 
 FILES = ("results.csv", "speed_ups.md", "losses.md", "peers.md", "fleet.md", "summary.md", "figure.png")
 STREAMING_RULES = [name for name, rule in RULES.items() if rule.options == WHITENED and not rule.speeds]

@@ -25,11 +25,11 @@ from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.algorithms.auto.facts import Job
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.shares import Shares, has_batch_statistics
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
-from pushreduce.engine.worker import build_algorithm
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.training.settings.command_line import parse
 from pushreduce.workloads.batches import Batch
 from pushreduce.workloads.components.vocabulary import PADDING
 

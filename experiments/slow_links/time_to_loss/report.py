@@ -13,7 +13,7 @@ from experiments.harness import timing
 from experiments.harness.table_files import markdown_table, read_rows, write_table
 from experiments.slow_links.time_to_loss import plan
 from experiments.slow_links.time_to_loss.tune import setting_of, title_of, write_trials
-from pushreduce.training.reporting.curves import COLOURS, STYLE
+from pushreduce.research.training.reporting.curves import COLOURS, STYLE
 
 RUNS, CURVES = "runs.csv", "curves.csv"
 FILES = (RUNS, CURVES, "details.md", "times.md", "figure.png")

@@ -22,7 +22,7 @@ from experiments.harness import timing
 from experiments.speed.benchmark import workbench
 from experiments.speed.benchmark.piece import parse_arguments
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.optimizer.optimizer import DistributedOptimizer
 from pushreduce.workloads.language.model import GPT, SIZES
 
 _TOKENS, _VOCABULARY = 128, 50257

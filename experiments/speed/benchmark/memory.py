@@ -25,12 +25,12 @@ from experiments.speed.benchmark import workbench
 from experiments.speed.benchmark.piece import parse_arguments
 from pushreduce import algorithms
 from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.engine.worker import build_algorithm
-from pushreduce.training.evaluator import Evaluator
-from pushreduce.training.rank_model import RankModel
-from pushreduce.training.schedule import build_optimizer
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.training.evaluator import Evaluator
+from pushreduce.research.training.rank_model import RankModel
+from pushreduce.research.training.schedule import build_optimizer
+from pushreduce.research.training.settings.command_line import parse
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.interface import Workload
 from pushreduce.workloads.settings import DataSettings

@@ -14,7 +14,7 @@ from experiments.harness import timing
 from experiments.speed.benchmark import workbench
 from experiments.speed.benchmark.piece import parse_arguments
 from pushreduce.communication.runtime.health import shutdown
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.metrics import read_records
 
 
 def main() -> None:

@@ -30,8 +30,8 @@ from experiments.speed.blocks import read
 from experiments.speed.tables import summarise
 from pushreduce.communication.simulated.cluster.model import ClusterModel, load_cluster_model
 from pushreduce.communication.simulated.cluster.timeline import Program
+from pushreduce.research.simulation.planning import variants
 from pushreduce.settings.file import SettingsError
-from pushreduce.simulation.planning import variants
 
 FOLDER = Path(__file__).resolve().parent
 SPEED = EXPERIMENTS / "speed"

@@ -20,7 +20,7 @@ from experiments.harness.checkout import PUSHREDUCE, TRAIN, activated_environmen
 from experiments.harness.emulated_cluster import hosts, on_all_hosts
 from experiments.harness.table_files import markdown_table, read_rows, write_rows, write_table
 from pushreduce.communication.simulated.cluster.model import load_cluster_model
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.metrics import read_records
 from pushreduce.workloads.images.models import build_model
 
 FOLDER = Path(__file__).resolve().parent

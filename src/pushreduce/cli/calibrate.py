@@ -22,10 +22,10 @@ from typing import ClassVar
 from pushreduce import workloads
 from pushreduce.communication.mpi import connection
 from pushreduce.communication.runtime.health import shutdown
+from pushreduce.research.training.settings.run import Settings, check, run_settings
 from pushreduce.settings import section
 from pushreduce.settings.command_line import Parser, add_options, with_values
 from pushreduce.settings.section import Section, SettingsError
-from pushreduce.training.settings.run import Settings, check, run_settings
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.own import files
 from pushreduce.workloads.settings import DataSettings
@@ -44,9 +44,9 @@ def main() -> None:
     communicator = connection.connect(problem)
     assert arguments is not None
     from pushreduce.communication.interface.agreement import agree_with_root
-    from pushreduce.simulation import calibration_report as report
-    from pushreduce.simulation.calibration import StepTimes
-    from pushreduce.simulation.calibration_run import Progress, measure_cluster
+    from pushreduce.research.simulation import calibration_report as report
+    from pushreduce.research.simulation.calibration import StepTimes
+    from pushreduce.research.simulation.calibration_run import Progress, measure_cluster
 
     is_given = arguments.step_seconds is not None
     try:

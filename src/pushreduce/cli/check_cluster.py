@@ -13,7 +13,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from pushreduce.cli.entry import clean_exit
-from pushreduce.cluster.check.findings import report_on_hosts
+from pushreduce.research.cluster.check.findings import report_on_hosts
 from pushreduce.settings.command_line import Parser
 from pushreduce.settings.section import BAD_INPUT
 

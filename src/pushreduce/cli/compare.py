@@ -11,9 +11,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from pushreduce.cli.entry import clean_exit
+from pushreduce.research.training.reporting.comparison import print_comparison, read_settings, short_names
+from pushreduce.research.training.reporting.summary import read_summary
 from pushreduce.settings.command_line import Parser
-from pushreduce.training.reporting.comparison import print_comparison, read_settings, short_names
-from pushreduce.training.reporting.summary import read_summary
 
 
 def build_parser() -> Parser:
@@ -43,7 +43,7 @@ def main() -> None:
         names = short_names(arguments.runs)
         print_comparison(names, settings, summaries)
         # The table should not have to wait a second for matplotlib.
-        from pushreduce.training.reporting.curves import draw_comparison
+        from pushreduce.research.training.reporting.curves import draw_comparison
 
         draw_comparison(arguments.runs, summaries, names, arguments.output)
     print(f"\n{arguments.output}")

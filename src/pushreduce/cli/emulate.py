@@ -34,9 +34,9 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from pushreduce.cli.entry import fail
-from pushreduce.cluster.emulated import delay, links, namespaces, operations, plan, secure_shell
-from pushreduce.cluster.emulated.namespaces import SystemRefusalError
-from pushreduce.cluster.emulated.plan import Cluster, UserError
+from pushreduce.research.cluster.emulated import delay, links, namespaces, operations, plan, secure_shell
+from pushreduce.research.cluster.emulated.namespaces import SystemRefusalError
+from pushreduce.research.cluster.emulated.plan import Cluster, UserError
 from pushreduce.settings.command_line import Parser, add_options
 
 _MAX_OUTAGE_SECONDS = 86400

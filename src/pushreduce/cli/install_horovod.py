@@ -14,9 +14,9 @@ import argparse
 import sys
 
 from pushreduce.cli.entry import clean_exit
-from pushreduce.cluster.horovod_build import install
-from pushreduce.cluster.horovod_build.toolchain import MPI_WHEELS
-from pushreduce.cluster.horovod_build.wheel import BuildError
+from pushreduce.research.cluster.horovod_build import install
+from pushreduce.research.cluster.horovod_build.toolchain import MPI_WHEELS
+from pushreduce.research.cluster.horovod_build.wheel import BuildError
 from pushreduce.settings.command_line import Parser
 
 _COMMAND = "pushreduce install-horovod"

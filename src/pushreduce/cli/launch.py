@@ -17,7 +17,7 @@ import sys
 from pathlib import Path
 
 from pushreduce.cli.entry import clean_exit, fail
-from pushreduce.cluster.launch import (
+from pushreduce.research.cluster.launch import (
     Launcher,
     has_terminal,
     mpirun_command,

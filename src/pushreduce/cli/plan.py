@@ -39,11 +39,11 @@ from pushreduce.communication.simulated.cluster.model import (
     load_cluster_model,
 )
 from pushreduce.compression.setting import compression_named
+from pushreduce.research.simulation.accuracy import TOLERANCE, Accuracies
+from pushreduce.research.simulation.plan_report import parameter_bytes_of, report_plan
+from pushreduce.research.simulation.planning import BYTES_PER_ELEMENT, rank_counts
 from pushreduce.settings.command_line import Parser, add_options, with_values
 from pushreduce.settings.section import Section, check
-from pushreduce.simulation.accuracy import TOLERANCE, Accuracies
-from pushreduce.simulation.plan_report import parameter_bytes_of, report_plan
-from pushreduce.simulation.planning import BYTES_PER_ELEMENT, rank_counts
 
 MAX_RANKS = 1024
 NUM_EQUAL_PARAMETERS = 160

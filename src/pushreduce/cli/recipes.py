@@ -7,8 +7,8 @@ pushreduce train --recipe imagenet --epochs 5    trains with a recipe, which opt
 
 from __future__ import annotations
 
-from pushreduce import recipes
 from pushreduce.cli.entry import clean_exit
+from pushreduce.research import recipes
 from pushreduce.settings.command_line import Parser
 
 

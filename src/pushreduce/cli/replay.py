@@ -12,10 +12,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from pushreduce import algorithms
+from pushreduce.research.training.settings.run import load
 from pushreduce.settings.command_line import Parser, with_values
 from pushreduce.settings.section import BAD_INPUT
 from pushreduce.settings.spelling import is_python_file
-from pushreduce.training.settings.run import load
 from pushreduce.workloads import workload_of_rank
 from pushreduce.workloads.own import files
 
@@ -59,7 +59,7 @@ def _judge(run_dir: Path, algorithm: str | None, data_files: Mapping[str, str | 
     if not run_dir.is_dir():
         raise ValueError(f"{run_dir} is not a directory: give the directory of a run made with --trace")
     # These import torch, which takes seconds that --help should not wait for.
-    from pushreduce.simulation.replay import read_num_ranks, read_workers, replay_run
+    from pushreduce.research.simulation.replay import read_num_ranks, read_workers, replay_run
 
     name = None if algorithm is None else algorithms.register_named_by_user(algorithm)
     settings = load(run_dir / "settings.yaml")

@@ -30,25 +30,25 @@ from typing import Any, NoReturn
 
 from pushreduce import algorithms
 from pushreduce.cli.entry import fail
-from pushreduce.cluster.run.devices import visible_gpus
-from pushreduce.cluster.run.options import Options, command_of, is_launcher
-from pushreduce.cluster.run.rendezvous import MAX_RANKS
-from pushreduce.cluster.run.terminal import Terminal
-from pushreduce.cluster.run.under_launcher import become_script
-from pushreduce.cluster.ssh.messages import Command
-from pushreduce.cluster.ssh.targets import (
-    DEFAULT_DIRECTORY,
-    DEFAULT_PYTHON,
-    parse_targets,
-    parse_variable,
-    warning_about_variable,
-)
 from pushreduce.communication.encrypted.addresses import DEFAULT_PORT, parse_hosts
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.peer_messages import MAX_HOSTS
 from pushreduce.communication.runtime.health import outage
 from pushreduce.communication.runtime.job import job_facts
 from pushreduce.communication.runtime.launch import this_launch
+from pushreduce.run.agent.devices import visible_gpus
+from pushreduce.run.agent.options import Options, command_of, is_launcher
+from pushreduce.run.agent.rendezvous import MAX_RANKS
+from pushreduce.run.agent.terminal import Terminal
+from pushreduce.run.agent.under_launcher import become_script
+from pushreduce.run.ssh.messages import Command
+from pushreduce.run.ssh.targets import (
+    DEFAULT_DIRECTORY,
+    DEFAULT_PYTHON,
+    parse_targets,
+    parse_variable,
+    warning_about_variable,
+)
 from pushreduce.settings.command_line import Parser
 from pushreduce.settings.error_text import in_one_line
 from pushreduce.settings.section import option
@@ -193,7 +193,7 @@ def main() -> int:
         if arguments.hosts is None:
             _run_under_launcher(arguments)
         options = _options_of(arguments)
-        from pushreduce.cluster.run.agent import Agent  # gRPC is slow to import.
+        from pushreduce.run.agent.agent import Agent  # gRPC is slow to import.
 
         agent = Agent(options)
         _announce_trust(arguments)
@@ -230,7 +230,7 @@ def _run_over_ssh(arguments: argparse.Namespace) -> int:
         is_ddp=arguments.ddp,
         trusts_network=arguments.trusted_network,
     )
-    from pushreduce.cluster.ssh.job import run_job  # The other ways need none of its libraries.
+    from pushreduce.run.ssh.job import run_job  # The other ways need none of its libraries.
 
     _announce_trust(arguments)
     for text in arguments.env:
@@ -384,7 +384,7 @@ def _settings_of(arguments: argparse.Namespace) -> dict[str, Any]:
     if arguments.ddp and settings.get("pace") == "own":
         raise UsageError("with --ddp, all ranks take the same steps: remove --setting pace=own")
     if settings:
-        from pushreduce.engine.keywords import check_automatic, settings_of
+        from pushreduce.optimizer.keywords import check_automatic, settings_of
 
         try:
             if algorithm in algorithms.SELF_CHOOSING:

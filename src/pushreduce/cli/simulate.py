@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
 from pushreduce.cli.entry import fail
+from pushreduce.research.training.settings import command_line
+from pushreduce.research.training.settings.run import Settings
+from pushreduce.research.training.settings.training import EmulationSettings
 from pushreduce.settings.command_line import Parser, add_options
 from pushreduce.settings.section import Section, SettingsError, check
-from pushreduce.training.settings import command_line
-from pushreduce.training.settings.run import Settings
-from pushreduce.training.settings.training import EmulationSettings
 
 if TYPE_CHECKING:
     from pushreduce.communication.simulated.cluster.model import ClusterModel
@@ -76,7 +76,7 @@ def main(argv: list[str] | None = None) -> None:
         fail(str(error))
     from pushreduce.communication.interface.agreement import AgreedError
     from pushreduce.communication.simulated.communicator import Aborted
-    from pushreduce.simulation.simulated_run import train_simulated
+    from pushreduce.research.simulation.simulated_run import train_simulated
 
     try:
         exit_code = train_simulated(settings, model)

@@ -14,8 +14,8 @@ produced no new checkpoint. A signal to this command is forwarded to all ranks, 
 from __future__ import annotations
 
 from pushreduce.cli.entry import fail
-from pushreduce.cluster.launch import Launcher, mpirun_is_open_mpi
-from pushreduce.cluster.supervisor import JobCommand, run_supervised
+from pushreduce.research.cluster.launch import Launcher, mpirun_is_open_mpi
+from pushreduce.research.cluster.supervisor import JobCommand, run_supervised
 from pushreduce.settings.command_line import Parser
 
 

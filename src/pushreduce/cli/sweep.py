@@ -44,15 +44,15 @@ from pathlib import Path
 from pushreduce import workloads
 from pushreduce.cli import simulate
 from pushreduce.cli.entry import clean_exit
+from pushreduce.research.sweep import processes, results, table, used_settings
+from pushreduce.research.sweep.definitions import Definition, num_workers_of
+from pushreduce.research.sweep.file import read_sweep_file
+from pushreduce.research.sweep.plan import Plan, Run, make_plan
+from pushreduce.research.training.settings import command_line
 from pushreduce.settings.command_line import Parser
 from pushreduce.settings.error_text import in_one_line
 from pushreduce.settings.spelling import is_python_file
 from pushreduce.settings.tables import text_table
-from pushreduce.sweep import processes, results, table, used_settings
-from pushreduce.sweep.definitions import Definition, num_workers_of
-from pushreduce.sweep.file import read_sweep_file
-from pushreduce.sweep.plan import Plan, Run, make_plan
-from pushreduce.training.settings import command_line
 from pushreduce.workloads.settings import DataSettings
 from pushreduce.workloads.workload_spec import Metric
 
@@ -212,7 +212,7 @@ def _own_metrics(settings: DataSettings, num_workers: int) -> tuple[Metric, ...]
 
 def _report(plan: Plan, headline: Metric) -> None:
     # --help should not have to wait a second for matplotlib.
-    from pushreduce.sweep.curves import draw_curves, remove_figures_of_former_metrics
+    from pushreduce.research.sweep.curves import draw_curves, remove_figures_of_former_metrics
 
     remove_figures_of_former_metrics(plan)
     rows = results.rows_of(plan)

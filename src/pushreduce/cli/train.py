@@ -20,10 +20,10 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime import agent, connection, consistency, host_facts
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import SIZE_OF_TORCHRUN, has_agent, is_torchrun, this_launch
+from pushreduce.research.training.settings.command_line import HOLDS_A_RUN, Request, build_parser, own_files
+from pushreduce.research.training.settings.run import Settings, run_settings
 from pushreduce.settings.error_text import in_one_line
 from pushreduce.settings.section import SettingsError, leaves, option, shared_names
-from pushreduce.training.settings.command_line import HOLDS_A_RUN, Request, build_parser, own_files
-from pushreduce.training.settings.run import Settings, run_settings
 
 if TYPE_CHECKING:  # This import needs torch.
     from pushreduce.communication.interface.communicator import Communicator
@@ -63,7 +63,7 @@ def main(argv: list[str] | None = None) -> None:
         )
         # torch is imported only after the command line has been read, so that --help answers at once.
         from pushreduce.communication.interface.agreement import AgreedError
-        from pushreduce.training.rank_setup import train_or_evaluate
+        from pushreduce.research.training.rank_setup import train_or_evaluate
 
     try:
         exit_code = train_or_evaluate(_agree_on_settings(request, communicator), communicator)
@@ -110,9 +110,9 @@ def _agree_on_settings(request: Request, communicator: Communicator) -> Settings
         AgreedError: on all ranks, if the settings are wrong or differ between the ranks.
     """
     from pushreduce.communication.interface.agreement import AgreedError, agree_with_root, build_on_all
-    from pushreduce.training.launchers import torchrun_job
-    from pushreduce.training.replication.saved_run import find_saved_run
-    from pushreduce.training.run_directory import for_joining
+    from pushreduce.research.training.launchers import torchrun_job
+    from pushreduce.research.training.replication.saved_run import find_saved_run
+    from pushreduce.research.training.run_directory import for_joining
 
     if request.unresumed.join is not None and request.run_dir is None and request.unresumed.evaluate is None:
         run_dir = agree_with_root(communicator, lambda: for_joining(request.unresumed))

@@ -49,7 +49,7 @@ def main() -> None:
 
 def _translate_input(run: Path, beam_size: int, reference: Path | None) -> None:
     # torch is imported only after the command line has been read, so that --help answers at once.
-    from pushreduce.training.translator import Translator
+    from pushreduce.research.training.translator import Translator
     from pushreduce.workloads.translation import bleu
     from pushreduce.workloads.translation.text import count_to_last_text, read_valid_lines
 

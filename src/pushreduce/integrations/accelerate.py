@@ -1,7 +1,7 @@
 """Adapts and checks an Accelerate `Accelerator` that trains with a `DistributedOptimizer`.
 
 Accelerate runs its usual multi-process code on the process group of `pushreduce.init()`. Scripts need not import this
-module, because `engine/trainers.py` loads it.
+module, because `optimizer/trainers.py` loads it.
 
 If the ranks divide each batch, each computes a part of one machine's batch, in proportion to its speed. The script then
 takes its batches from the loader that `optimizer.prepare` returns.
@@ -34,16 +34,16 @@ from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpus
 from pushreduce.communication.runtime.launch import has_agent
-from pushreduce.engine import process, trainers
-from pushreduce.engine.batches.loader import PreparedLoader
-from pushreduce.engine.batches.loop.divided_loop import DividedLoop
-from pushreduce.engine.divided_sampler import DividedBatchSampler
-from pushreduce.engine.guards.ddp import PassiveDDP
-from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.engine.sampler import SharedBatchSampler
 from pushreduce.integrations.accelerate_loader import AcceleratedLoader
-from pushreduce.integrations.overrides import overriding
 from pushreduce.integrations.unsupported import refuse_in_trainer
+from pushreduce.optimizer import process, trainers
+from pushreduce.optimizer.batches.loader import PreparedLoader
+from pushreduce.optimizer.batches.loop.divided_loop import DividedLoop
+from pushreduce.optimizer.divided_sampler import DividedBatchSampler
+from pushreduce.optimizer.guards.ddp import PassiveDDP
+from pushreduce.optimizer.optimizer import DistributedOptimizer
+from pushreduce.optimizer.sampler import SharedBatchSampler
+from pushreduce.overrides import overriding
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
@@ -236,8 +236,8 @@ def _clip_with_torch(
 ) -> Any:
     """Replaces `Accelerator.clip_grad_norm_`, to clip with torch's function if a `DistributedOptimizer` trains a model.
 
-    `engine/guards/clipping.py` intercepts that function, so that the mean gradient can be clipped later. A call with an
-    infinite `max_norm` clips nothing, and is left to Accelerate.
+    `optimizer/guards/clipping.py` intercepts that function, so that the mean gradient can be clipped later. A call with
+    an infinite `max_norm` clips nothing, and is left to Accelerate.
     """
     if math.isfinite(max_norm) and any(
         _trains_a_model_of(optimizer, self) for optimizer in _open_optimizers()

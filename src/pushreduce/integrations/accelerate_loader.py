@@ -12,11 +12,11 @@ from accelerate.data_loader import prepare_data_loader, skip_first_batches
 from accelerate.utils import recursively_apply, send_to_device
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.batches.loader import PreparedLoader, reads_whole_batches
-from pushreduce.engine.batches.loop.divided_loader import DividedLoader
-from pushreduce.engine.batches.weighing import LocalBatchInfo
-from pushreduce.engine.collectives.tensors import gather
 from pushreduce.integrations.held_batches import Held, looking_ahead
+from pushreduce.optimizer.batches.loader import PreparedLoader, reads_whole_batches
+from pushreduce.optimizer.batches.loop.divided_loader import DividedLoader
+from pushreduce.optimizer.batches.weighing import LocalBatchInfo
+from pushreduce.optimizer.collectives.tensors import gather
 
 if TYPE_CHECKING:
     from accelerate import Accelerator

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from pushreduce.engine.batches.weighing import LocalBatchInfo
+from pushreduce.optimizer.batches.weighing import LocalBatchInfo
 
 
 class Held(NamedTuple):

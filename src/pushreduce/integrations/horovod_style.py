@@ -10,15 +10,16 @@ from collections.abc import Iterable, Mapping
 
 import torch
 
+from pushreduce.algorithms.worker import optimizer_broadcast
+from pushreduce.algorithms.worker.coordinator import Coordinator, coordinator_of
 from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine import optimizer_broadcast, process
-from pushreduce.engine.collectives import tensors
-from pushreduce.engine.collectives.coordinator import Coordinator, coordinator_of
-from pushreduce.engine.collectives.differentiable import differentiable_call
-from pushreduce.engine.guards.worker import workers_of
-from pushreduce.engine.resuming.plain_optimizer import keeper_of
-from pushreduce.engine.uncompiled import uncompiled
+from pushreduce.optimizer import process
+from pushreduce.optimizer.collectives import tensors
+from pushreduce.optimizer.collectives.differentiable import differentiable_call
+from pushreduce.optimizer.guards.worker import workers_of
+from pushreduce.optimizer.resuming.plain_optimizer import keeper_of
+from pushreduce.uncompiled import uncompiled
 
 # Horovod's names for the reductions of `allreduce`.
 Average = "mean"

@@ -41,12 +41,12 @@ from pushreduce.communication.runtime.launch import (
     is_torchrun,
     this_launch,
 )
-from pushreduce.engine import process
-from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.lightning_consensus import ConsensusStrategy
 from pushreduce.integrations.lightning_fit import SKIPPED, DividedFit
 from pushreduce.integrations.lightning_loader import TrainingLoader
 from pushreduce.integrations.lightning_names import check_names
+from pushreduce.optimizer import process
+from pushreduce.optimizer.optimizer import DistributedOptimizer
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer

@@ -13,11 +13,11 @@ import torch
 from torch import nn
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine import process
-from pushreduce.engine.guards.unfreezing import move_to_consensus
-from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.sync_points import VALIDATION, SyncPoints
 from pushreduce.integrations.unsupported import refuse_in_trainer
+from pushreduce.optimizer import process
+from pushreduce.optimizer.guards.unfreezing import move_to_consensus
+from pushreduce.optimizer.optimizer import DistributedOptimizer
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

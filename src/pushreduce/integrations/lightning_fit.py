@@ -9,9 +9,9 @@ from lightning.pytorch.loops.optimization.automatic import ClosureResult
 from lightning.pytorch.tuner.lr_finder import _LRCallback
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.batches.loss_terms import mark_loss
 from pushreduce.integrations.lightning_metrics import DividedMetrics, weighted_mean
 from pushreduce.integrations.sync_points import END_OF_STEP
+from pushreduce.optimizer.batches.loss_terms import mark_loss
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

@@ -11,10 +11,10 @@ from lightning.fabric.utilities.data import _auto_add_worker_init_fn
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.batches.loader import changed
-from pushreduce.engine.batches.weighing import LocalBatchInfo
-from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.held_batches import Held, looking_ahead, one_by_one
+from pushreduce.optimizer.batches.loader import changed
+from pushreduce.optimizer.batches.weighing import LocalBatchInfo
+from pushreduce.optimizer.optimizer import DistributedOptimizer
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

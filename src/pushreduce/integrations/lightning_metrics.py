@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from pushreduce.engine.batches.weighing import LocalBatchInfo
+from pushreduce.optimizer.batches.weighing import LocalBatchInfo
 
 Gather = Callable[[str, Any], list[Any]]
 """A collective call that takes a name and this rank's value. It returns the values of ranks that have one."""

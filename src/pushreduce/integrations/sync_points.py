@@ -19,12 +19,12 @@ from torch import nn
 from pushreduce.algorithms.base.differing import differing, is_plain
 from pushreduce.algorithms.base.early_average import EarlyAverage
 from pushreduce.algorithms.base.rank_local import rank_local_tensors
+from pushreduce.algorithms.worker.coordinator import coordinator_of, without_autograd
 from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import CoordinationError
-from pushreduce.engine.collectives.coordinator import coordinator_of, without_autograd
-from pushreduce.engine.model_state.extra_state import share_extra_state
-from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.optimizer.model_state.extra_state import share_extra_state
+from pushreduce.optimizer.optimizer import DistributedOptimizer
 
 _END = "the end of training"
 _END_OF_EPOCH = "the end of an epoch"

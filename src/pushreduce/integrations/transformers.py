@@ -31,22 +31,22 @@ with explain_missing_extras():
     from transformers.trainer_callback import CallbackHandler
 
 from pushreduce import algorithms
+from pushreduce.algorithms.worker.coordinator import coordinator_of
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpus
-from pushreduce.engine import process
-from pushreduce.engine.collectives.coordinator import coordinator_of
-from pushreduce.engine.optimizer import DistributedOptimizer
 from pushreduce.integrations.accelerate import (
     check_accelerator,
     distributed_optimizer_in,
     hide_other_ranks,
     with_own_data,
 )
-from pushreduce.integrations.overrides import overriding
 from pushreduce.integrations.sync_points import SyncPoints
 from pushreduce.integrations.transformers_trainer.divided_trainer import DividedTrainer
 from pushreduce.integrations.transformers_trainer.own_data_metrics import OwnDataMetrics, warn_of_own_share
 from pushreduce.integrations.transformers_trainer.stages import Handler, stages_of
+from pushreduce.optimizer import process
+from pushreduce.optimizer.optimizer import DistributedOptimizer
+from pushreduce.overrides import overriding
 
 __all__ = ["PushReduceCallback", "TrainingArguments", "distribute"]
 

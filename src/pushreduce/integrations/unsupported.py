@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.guards.worker import GuardedWorker
+from pushreduce.optimizer.guards.worker import GuardedWorker
 
 
 def refuse_in_trainer(worker: GuardedWorker) -> None:

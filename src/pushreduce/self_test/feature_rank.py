@@ -15,13 +15,13 @@ from torch import nn
 
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE, streaming
 from pushreduce.communication.runtime.devices import gpus
-from pushreduce.engine import process
-from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.engine.sampler import SharedBatchSampler
 from pushreduce.frozen_objects import freeze_objects
+from pushreduce.optimizer import process
+from pushreduce.optimizer.optimizer import DistributedOptimizer
+from pushreduce.optimizer.sampler import SharedBatchSampler
+from pushreduce.research.training.compute.autocast import autocast
 from pushreduce.self_test.features import FEATURES, Feature
 from pushreduce.self_test.processes import NUM_RANKS
-from pushreduce.training.compute.autocast import autocast
 
 _NUM_INPUTS = 33
 """The number of the model's inputs.

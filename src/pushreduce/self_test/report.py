@@ -15,11 +15,11 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime import host_facts
 from pushreduce.communication.runtime.environment import describe_environment
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.research.training.device import choose_device
 from pushreduce.self_test.checks import Check
 from pushreduce.self_test.features import FEATURES, Feature, check_feature
 from pushreduce.self_test.running import Result, judge, record, why_skipped
 from pushreduce.self_test.scripts import SCRIPTS, Script, check_script
-from pushreduce.training.device import choose_device
 
 _NUM_SIMULATED_RANKS = 4
 _SIMULATED_RANKS_PER_HOST = 2

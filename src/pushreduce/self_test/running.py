@@ -15,13 +15,13 @@ from torch.nn.utils import parameters_to_vector
 
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.oracles.global_view import Event
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.worker import build_algorithm
+from pushreduce.research.simulation.replay import Recording, replay_recording
+from pushreduce.research.training.schedule import build_optimizer
+from pushreduce.research.training.settings.optimizer import OptimizerSettings
 from pushreduce.self_test.checks import Check
-from pushreduce.simulation.replay import Recording, replay_recording
-from pushreduce.training.schedule import build_optimizer
-from pushreduce.training.settings.optimizer import OptimizerSettings
 from pushreduce.workloads.batches import Batch
 
 _NUM_INPUTS = 24

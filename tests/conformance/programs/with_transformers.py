@@ -21,8 +21,8 @@ from torch.utils.data import DataLoader
 import pushreduce
 from pushreduce import algorithms
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.guards.ddp import PassiveDDP
 from pushreduce.integrations import transformers as integration
+from pushreduce.optimizer.guards.ddp import PassiveDDP
 
 
 def algorithm_of(side):

@@ -10,9 +10,9 @@ from accelerate.state import AcceleratorState
 
 import pushreduce
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine import process
 from pushreduce.integrations.accelerate import check_accelerator
 from pushreduce.integrations.transformers import TrainingArguments, distribute
+from pushreduce.optimizer import process
 
 selected = []
 torch.cuda.device_count, torch.cuda.is_available = lambda: 8, lambda: True

@@ -10,7 +10,7 @@ from typing import Any
 from torch import nn
 
 import pushreduce
-from pushreduce.engine import process
+from pushreduce.optimizer import process
 
 
 def run_example(*arguments: str) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
-from pushreduce.integrations.splitting.logged_values import LoggedValues
+from pushreduce.gradients.splitting.logged_values import LoggedValues
 
 OTHER_PACKAGE = {"lightning.pytorch": "pytorch_lightning", "pytorch_lightning": "lightning"}[sys.argv[1]]
 sys.modules[OTHER_PACKAGE] = None  # Importing it now fails, as if it were not installed.

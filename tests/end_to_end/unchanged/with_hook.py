@@ -400,7 +400,7 @@ def machinery():
     return {
         "has_same_handlers": before == (signal.getsignal(signal.SIGTERM), sys.excepthook),
         "threads": sorted({thread.name for thread in threading.enumerate()}),
-        "has_engine": "pushreduce.engine.process" in sys.modules,
+        "has_engine": "pushreduce.optimizer.process" in sys.modules,
     }
 
 

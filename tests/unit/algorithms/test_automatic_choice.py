@@ -16,18 +16,18 @@ from pushreduce.algorithms.auto.facts import Job
 from pushreduce.algorithms.auto.measurement import Link, measure_link
 from pushreduce.algorithms.auto.options import decide
 from pushreduce.algorithms.components.combined_optimizer import CombinedOptimizer
+from pushreduce.algorithms.worker.trial_steps import TrialSteps, choose_by_trial
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.keywords import settings_of
-from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.engine.speed.step_clock import NUM_TIMED_STEPS
-from pushreduce.engine.trial_steps import TrialSteps, choose_by_trial
+from pushreduce.optimizer.keywords import settings_of
+from pushreduce.optimizer.optimizer import DistributedOptimizer
+from pushreduce.optimizer.speed.step_clock import NUM_TIMED_STEPS
+from pushreduce.research.simulation.planning import recommended_candidate
+from pushreduce.research.simulation.simulated_run import train_simulated
+from pushreduce.research.training.settings.command_line import parse, with_algorithm
+from pushreduce.research.training.settings.run import load
 from pushreduce.settings.section import SettingsError
-from pushreduce.simulation.planning import recommended_candidate
-from pushreduce.simulation.simulated_run import train_simulated
-from pushreduce.training.settings.command_line import parse, with_algorithm
-from pushreduce.training.settings.run import load
 
 WIDTH, NUM_LAYERS = 64, 6
 NUM_PARAMETERS = NUM_LAYERS * WIDTH**2
@@ -546,7 +546,8 @@ def test_settings_of_an_algorithm_are_refused():
 @pytest.fixture
 def without_signals(monkeypatch):
     monkeypatch.setattr(
-        "pushreduce.simulation.simulated_run.stop_signals.install_signal_flag", lambda *_: lambda: None
+        "pushreduce.research.simulation.simulated_run.stop_signals.install_signal_flag",
+        lambda *_: lambda: None,
     )
 
 

@@ -52,6 +52,7 @@ from pushreduce.algorithms.preduce.cost_model import preduce
 from pushreduce.algorithms.preduce.settings import PReduceSettings
 from pushreduce.algorithms.sgp.algorithm import SGP
 from pushreduce.algorithms.sgp.settings import SGPSettings
+from pushreduce.algorithms.worker.host_worker import HostWorker
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.topology import build_topology
 from pushreduce.communication.simulated import exchange
@@ -66,7 +67,6 @@ from pushreduce.communication.simulated.cluster.timeline import (
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.cluster.weight_averages import weight_averages
 from pushreduce.compression.cost_model import encoding_of
-from pushreduce.engine.host_worker import HostWorker
 
 NUM_PARAMETERS = 1000
 NUM_STEPS = 16

@@ -18,18 +18,18 @@ from pushreduce.algorithms.oracles import global_view
 from pushreduce.algorithms.sgp import oracle as push_sum_view
 from pushreduce.algorithms.sgp.algorithm import SGP
 from pushreduce.algorithms.sgp.settings import SGPSettings
-from pushreduce.communication.interface.flat import FlatParameters
-from pushreduce.communication.interface.topology import build_topology
-from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine import host_weights
-from pushreduce.engine.host_exchange import (
+from pushreduce.algorithms.worker import host_weights
+from pushreduce.algorithms.worker.host_exchange import (
     DeviceExchange,
     HostExchange,
     SharedMemoryExchange,
     exchange_for,
 )
-from pushreduce.engine.host_worker import HostWorker
-from pushreduce.engine.worker import build_algorithm
+from pushreduce.algorithms.worker.host_worker import HostWorker
+from pushreduce.algorithms.worker.worker import build_algorithm
+from pushreduce.communication.interface.flat import FlatParameters
+from pushreduce.communication.interface.topology import build_topology
+from pushreduce.communication.simulated.communicator import SimulatedCluster
 
 DIMENSION = 5
 SGD = {"lr": 0.1, "momentum": 0.9}

@@ -14,11 +14,11 @@ from torch import nn
 
 from pushreduce.algorithms.lasgd.oracle import replay
 from pushreduce.algorithms.oracles.global_view import SGD, Adam
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.worker import build_algorithm
-from pushreduce.training.console import options_by_default
-from pushreduce.training.schedule import build_optimizer
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.training.console import options_by_default
+from pushreduce.research.training.schedule import build_optimizer
+from pushreduce.research.training.settings.command_line import parse
 
 
 @pytest.mark.slow_except("*rule0-*", "*rule1-*")

@@ -8,9 +8,9 @@ from torch import nn
 
 from pushreduce.algorithms.components.hidden_matrices import hidden_matrices
 from pushreduce.algorithms.localsgd.isotropic import make_isotropic
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.keywords import settings_of
-from pushreduce.engine.worker import build_algorithm
+from pushreduce.optimizer.keywords import settings_of
 from pushreduce.workloads.language.model import GPT, SIZES
 
 ISOLOCO = {"outer": "isoloco", "compression": "2bit", "local_steps": 2, "staleness": 1}

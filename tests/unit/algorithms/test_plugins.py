@@ -11,13 +11,13 @@ import pytest
 from pushreduce import algorithms
 from pushreduce.algorithms import plugins
 from pushreduce.cli import replay
-from pushreduce.cluster.supervisor import JobCommand
-from pushreduce.engine.keywords import settings_of
+from pushreduce.optimizer.keywords import settings_of
+from pushreduce.research.cluster.supervisor import JobCommand
+from pushreduce.research.training.reporting.comparison import read_settings
+from pushreduce.research.training.run_directory import RunDirectory
+from pushreduce.research.training.settings.command_line import parse
+from pushreduce.research.training.settings.run import load_without_plugin
 from pushreduce.settings.section import SettingsError
-from pushreduce.training.reporting.comparison import read_settings
-from pushreduce.training.run_directory import RunDirectory
-from pushreduce.training.settings.command_line import parse
-from pushreduce.training.settings.run import load_without_plugin
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "own_algorithm" / "bmuf.py"
 RESUME = ["--run-dir", ".", "--resume"]

@@ -7,8 +7,8 @@ import torch
 
 from pushreduce import algorithms
 from pushreduce.algorithms.components.round_counters import RoundCounters
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.worker import build_algorithm
 
 NUM_STEPS = 5
 

@@ -10,9 +10,9 @@ from torch.nn.utils import parameters_to_vector
 from pushreduce.algorithms.localsgd.oracle import replay
 from pushreduce.algorithms.oracles.global_view import Adam
 from pushreduce.algorithms.streaming.scaling import StepRules
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.keywords import settings_of
-from pushreduce.engine.worker import build_algorithm
+from pushreduce.optimizer.keywords import settings_of
 
 SCALED = {"outer": "scaled", "local_steps": 4, "num_fragments": 2, "staleness": 1}
 FIRST = np.random.default_rng(0).standard_normal(1040)

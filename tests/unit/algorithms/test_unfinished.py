@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from pushreduce import algorithms
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.simulated.communicator import Deadlock, SimulatedCluster
-from pushreduce.engine.worker import build_algorithm
 
 NUM_RANKS = 4
 

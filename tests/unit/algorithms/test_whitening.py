@@ -8,11 +8,11 @@ from torch import nn
 
 from pushreduce.algorithms.localsgd import oracle
 from pushreduce.algorithms.streaming import whitening
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.interface.staging import Staging
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.keywords import settings_of
-from pushreduce.engine.worker import build_algorithm
+from pushreduce.optimizer.keywords import settings_of
 
 
 def noise(*shape, dtype=torch.float32):

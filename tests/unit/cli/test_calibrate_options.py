@@ -10,9 +10,9 @@ from PIL import Image
 
 from pushreduce.cli import calibrate
 from pushreduce.communication.simulated.communicator import Aborted, SimulatedCluster
+from pushreduce.research.simulation.calibration_run import build_step
+from pushreduce.research.training.settings.run import run_settings
 from pushreduce.settings.section import SettingsError
-from pushreduce.simulation.calibration_run import build_step
-from pushreduce.training.settings.run import run_settings
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.settings import DataSettings
 

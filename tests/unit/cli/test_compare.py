@@ -13,10 +13,10 @@ from declared import DECLARED
 from PIL import Image
 
 from pushreduce.cli.compare import main
-from pushreduce.training.reporting.curves import draw_curves
-from pushreduce.training.reporting.metrics import MetricsRecord, read_records
-from pushreduce.training.reporting.pending_losses import StepFacts
-from pushreduce.training.reporting.summary import summarise, write_summary
+from pushreduce.research.training.reporting.curves import draw_curves
+from pushreduce.research.training.reporting.metrics import MetricsRecord, read_records
+from pushreduce.research.training.reporting.pending_losses import StepFacts
+from pushreduce.research.training.reporting.summary import summarise, write_summary
 
 
 def make_run(run: Path, settings: dict, num_steps: int = 40, *, finished: bool = True) -> Path:
@@ -87,7 +87,7 @@ def compare(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str])
 
 @pytest.fixture
 def without_figure(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pushreduce.training.reporting.curves.draw_comparison", lambda *_: None)
+    monkeypatch.setattr("pushreduce.research.training.reporting.curves.draw_comparison", lambda *_: None)
 
 
 def test_differing_settings_come_first_and_common_ones_below(

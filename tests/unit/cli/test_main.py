@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from pushreduce import recipes
 from pushreduce.cli import main
 from pushreduce.cli import train as train_command
 from pushreduce.communication.runtime.health import shutdown
+from pushreduce.research import recipes
+from pushreduce.research.training.settings.command_line import parse
 from pushreduce.settings.command_line import Parser, program_command
 from pushreduce.settings.section import SettingsError
-from pushreduce.training.settings.command_line import parse
 
 ROOT = Path(__file__).parents[3]
 

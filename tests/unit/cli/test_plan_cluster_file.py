@@ -12,8 +12,8 @@ from pushreduce.algorithms.auto.candidates import streaming
 from pushreduce.cli import plan
 from pushreduce.communication.simulated.cluster.machine import TYPICAL_MACHINES
 from pushreduce.communication.simulated.cluster.model import ClusterModel
+from pushreduce.research.simulation.planning import baseline
 from pushreduce.settings.section import SettingsError
-from pushreduce.simulation.planning import baseline
 
 EXAMPLE = re.findall(r"^    (\w+: .*)$", plan.build_parser().format_help(), flags=re.MULTILINE)
 MODEL = ClusterModel(
@@ -109,8 +109,8 @@ def test_errors_name_all_missing_keys_and_point_to_the_example(tmp_path: Path) -
 
 def test_the_recommendation_is_that_of_auto_for_any_optimizer(tmp_path, monkeypatch, capsys):
     options = "--optimizer adamw --learning-rate 5e-5"
-    monkeypatch.setattr("pushreduce.simulation.planning.variants_of", lambda *_: [baseline()])
-    monkeypatch.setattr("pushreduce.simulation.plan_view.draw", lambda *_: None)
+    monkeypatch.setattr("pushreduce.research.simulation.planning.variants_of", lambda *_: [baseline()])
+    monkeypatch.setattr("pushreduce.research.simulation.plan_view.draw", lambda *_: None)
     monkeypatch.chdir(tmp_path)
     Path("cluster.yaml").write_text("\n".join(EXAMPLE))
     monkeypatch.setattr(

@@ -15,9 +15,9 @@ from pushreduce.cli import simulate
 from pushreduce.communication.runtime.health import stop_signals
 from pushreduce.communication.simulated.cluster.model import ClusterModel, save_cluster_model
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
-from pushreduce.simulation import simulated_run
-from pushreduce.training import run as run_module
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.research.simulation import simulated_run
+from pushreduce.research.training import run as run_module
+from pushreduce.research.training.reporting.metrics import read_records
 from pushreduce.workloads import build_workload, workload_of_rank
 from pushreduce.workloads.images import arrays
 from pushreduce.workloads.settings import DataSettings

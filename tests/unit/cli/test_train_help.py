@@ -4,8 +4,8 @@ import re
 
 import pytest
 
+from pushreduce.research.training.settings.command_line import build_parser, parse
 from pushreduce.settings.section import SettingsError
-from pushreduce.training.settings.command_line import build_parser, parse
 
 
 @pytest.fixture

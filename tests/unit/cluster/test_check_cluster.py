@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pushreduce.cluster.check import findings, trial
-from pushreduce.cluster.check.answers import Answer
-from pushreduce.cluster.check.trial import Outcome
-from pushreduce.cluster.hostfile import Host
 from pushreduce.communication.runtime import consistency, host_facts
+from pushreduce.research.cluster.check import findings, trial
+from pushreduce.research.cluster.check.answers import Answer
+from pushreduce.research.cluster.check.trial import Outcome
+from pushreduce.research.cluster.hostfile import Host
 
 NUM_HOSTS = 4
 NAMES = [f"node{index}" for index in range(NUM_HOSTS)]

@@ -13,10 +13,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from experiments.harness.checkout import PUSHREDUCE
-from pushreduce.cluster import hostfile
-from pushreduce.cluster.emulated import namespaces, plan, secure_shell, ssh_stand_in
-from pushreduce.cluster.emulated.plan import Cluster, UserError
 from pushreduce.communication.runtime import emulated_host
+from pushreduce.research.cluster import hostfile
+from pushreduce.research.cluster.emulated import namespaces, plan, secure_shell, ssh_stand_in
+from pushreduce.research.cluster.emulated.plan import Cluster, UserError
 
 ROOT = Path(__file__).parents[3]
 

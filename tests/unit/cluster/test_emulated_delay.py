@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from test_emulated_cluster import words_after
 
-from pushreduce.cluster.emulated import delay, link_commands, namespaces, plan
-from pushreduce.cluster.emulated.plan import Cluster, UserError
+from pushreduce.research.cluster.emulated import delay, link_commands, namespaces, plan
+from pushreduce.research.cluster.emulated.plan import Cluster, UserError
 
 
 def delayed(**fields) -> Cluster:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from pushreduce.cluster.horovod_build import edits as horovod_edits
+from pushreduce.research.cluster.horovod_build import edits as horovod_edits
 
 
 @pytest.fixture

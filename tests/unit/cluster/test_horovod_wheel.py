@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from pushreduce.cluster.horovod_build.wheel import BuildError, compile_with_progress, error_lines
+from pushreduce.research.cluster.horovod_build.wheel import BuildError, compile_with_progress, error_lines
 
 CONSEQUENCES = """\
   make[2]: *** [CMakeFiles/pytorch.dir/build.make:79: common.cc.o] Error 1

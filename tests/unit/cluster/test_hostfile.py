@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pushreduce.cluster import hostfile
-from pushreduce.cluster.hostfile import Host
-from pushreduce.cluster.launch import read_hosts
+from pushreduce.research.cluster import hostfile
+from pushreduce.research.cluster.hostfile import Host
+from pushreduce.research.cluster.launch import read_hosts
 
 NAMES = st.from_regex(r"[a-z][a-z0-9-]{0,8}[a-z0-9](\.[a-z]{2,5})?", fullmatch=True)
 HOSTS = st.lists(st.tuples(NAMES, st.integers(1, 64)), min_size=1, max_size=6, unique_by=lambda host: host[0])

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from bare_machine import MPICH, Machine
 
-from pushreduce.cluster.horovod_build import cuda_toolkit, target, toolchain, wheel
+from pushreduce.research.cluster.horovod_build import cuda_toolkit, target, toolchain, wheel
 
 
 def fake_nvcc(home: Path, release: str) -> None:

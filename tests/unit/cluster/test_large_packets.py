@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from pushreduce.cluster.emulated import large_packets, plan
+from pushreduce.research.cluster.emulated import large_packets, plan
 
 
 def sizes(first_rate, rate, **fields):

@@ -16,9 +16,9 @@ from unittest.mock import Mock
 import pytest
 
 from experiments.harness.checkout import PUSHREDUCE
-from pushreduce.cluster.check.answers import ask
-from pushreduce.cluster.hostfile import Host
-from pushreduce.cluster.launch import (
+from pushreduce.research.cluster.check.answers import ask
+from pushreduce.research.cluster.hostfile import Host
+from pushreduce.research.cluster.launch import (
     environment_of_launcher,
     mpirun_command,
     mpirun_is_open_mpi,

@@ -14,10 +14,10 @@ import pytest
 from test_launch import VERSIONS, program
 
 from experiments.harness.checkout import PUSHREDUCE
-from pushreduce.cluster import supervisor
-from pushreduce.cluster.supervisor import JobCommand
-from pushreduce.training.run_directory import RunDirectory
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.cluster import supervisor
+from pushreduce.research.cluster.supervisor import JobCommand
+from pushreduce.research.training.run_directory import RunDirectory
+from pushreduce.research.training.settings.command_line import parse
 
 ROOT = Path(__file__).parents[3]
 # The fake job records its arguments, and then runs `then`, which may save a checkpoint. $n counts the jobs.

@@ -6,9 +6,9 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from pushreduce.cluster.run import rendezvous
-from pushreduce.cluster.run.job_folder import JobFolder
-from pushreduce.cluster.run.rendezvous import GroupMember, HostStatus
+from pushreduce.run.agent import rendezvous
+from pushreduce.run.agent.job_folder import JobFolder
+from pushreduce.run.agent.rendezvous import GroupMember, HostStatus
 
 
 def host(name, phase="ready", **entries):

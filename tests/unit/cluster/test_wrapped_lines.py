@@ -10,10 +10,10 @@ from contextlib import redirect_stderr, suppress
 
 import pytest
 
-from pushreduce.cluster.run.terminal import Terminal
-from pushreduce.cluster.ssh.display import Display
 from pushreduce.communication.runtime.health.shutdown import say
-from pushreduce.engine.notices import say_above_bars
+from pushreduce.communication.runtime.notices import say_above_bars
+from pushreduce.run.agent.terminal import Terminal
+from pushreduce.run.ssh.display import Display
 
 LINE = "the hosts compute their micro-batches at unequal speeds"
 ROWS = "pushreduce: the hosts compute\n  their micro-batches at\n  unequal speeds\n"

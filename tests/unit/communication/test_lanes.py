@@ -6,13 +6,13 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from pushreduce.algorithms.worker.membership.members import Members
 from pushreduce.communication.interface import compressed_average
 from pushreduce.communication.interface.averaging import Averaging
 from pushreduce.communication.interface.host_network import Transfer
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.communication.simulated.scheduler import Deadlock
 from pushreduce.compression.formats import format_named
-from pushreduce.engine.membership.members import Members
 
 
 def test_the_error_of_one_lane_is_raised_although_the_others_never_end():

@@ -8,9 +8,9 @@ from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
 from pushreduce.compression.formats import format_named
 from pushreduce.compression.setting import compression_named
-from pushreduce.engine.keywords import settings_of
+from pushreduce.optimizer.keywords import settings_of
+from pushreduce.research.training.settings.command_line import parse
 from pushreduce.settings.section import SettingsError
-from pushreduce.training.settings.command_line import parse
 
 
 @pytest.mark.parametrize(

@@ -11,9 +11,9 @@ import torch
 from experiments.harness.tables.algorithm_table import choice_table, cost_table
 from experiments.harness.tables.measured_accuracies import measured_accuracies
 from pushreduce import algorithms
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.worker import build_algorithm
-from pushreduce.simulation import accuracy
+from pushreduce.research.simulation import accuracy
 
 ROOT = Path(__file__).parents[3]
 

@@ -13,10 +13,10 @@ from experiments.harness import experiment, own_results
 from experiments.harness.experiment_plot import draw_differences
 from experiments.harness.readme_tables import documents, insert_table
 from pushreduce import workloads
+from pushreduce.research.sweep import processes
+from pushreduce.research.training.reporting.metrics import RunMetadata
+from pushreduce.research.training.settings.run import load
 from pushreduce.settings.format_version import with_format
-from pushreduce.sweep import processes
-from pushreduce.training.reporting.metrics import RunMetadata
-from pushreduce.training.settings.run import load
 from pushreduce.workloads.workload_spec import Metric
 
 ROOT = Path(__file__).parents[3]

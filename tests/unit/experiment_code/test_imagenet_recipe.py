@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from pushreduce.cluster import hostfile
-from pushreduce.training.schedule import LearningRate
-from pushreduce.training.settings.command_line import parse
-from pushreduce.training.settings.run import Settings
+from pushreduce.research.cluster import hostfile
+from pushreduce.research.training.schedule import LearningRate
+from pushreduce.research.training.settings.command_line import parse
+from pushreduce.research.training.settings.run import Settings
 
 ROOT = Path(__file__).parents[3]
 HERE = ROOT / "experiments" / "imagenet"

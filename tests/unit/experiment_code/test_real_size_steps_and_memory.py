@@ -11,7 +11,7 @@ from experiments.harness.table_files import read_rows, replace_rows
 from experiments.real_size import memory, memory_rank, steps
 from experiments.real_size.systems import PEERS, algorithm_of, period_of
 from pushreduce.communication.interface.flat import FlatParameters
-from pushreduce.engine.keywords import settings_of
+from pushreduce.optimizer.keywords import settings_of
 
 
 def rows_of(system, backend, ratios):

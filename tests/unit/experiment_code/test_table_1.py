@@ -6,8 +6,8 @@ import yaml
 from experiments.lasgd_paper.accuracy import analyse
 from experiments.lasgd_paper.accuracy.learning_curves import figures
 from pushreduce.communication.simulated.cluster.model import ClusterModel
-from pushreduce.simulation.simulated_run import train_simulated
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.simulation.simulated_run import train_simulated
+from pushreduce.research.training.settings.command_line import parse
 
 
 def test_the_tables_of_90_epochs_have_our_figures_beside_the_papers():

@@ -8,7 +8,7 @@ from experiments.slow_links.task_suite.plan import ALONE, DDP, FLEET, HERE, RULE
 from experiments.slow_links.task_suite.report import STREAMING_RULES, read_outcomes
 from experiments.slow_links.task_suite.results import Comparison, mean_of, read_results
 from pushreduce.algorithms.auto.candidates import all_streaming
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.training.settings.command_line import parse
 
 
 def with_known_speed_up(task, speed_up):

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from pushreduce.training.schedule import LearningRate
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.training.schedule import LearningRate
+from pushreduce.research.training.settings.command_line import parse
 
 ROOT = Path(__file__).parents[3]
 README = (ROOT / "experiments" / "wmt16_en_de" / "README.md").read_text()

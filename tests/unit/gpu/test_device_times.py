@@ -13,7 +13,7 @@ from small_loop import SETTINGS, build
 
 from pushreduce import DistributedOptimizer
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.metrics import read_records
 
 
 def cluster(size: int, seconds: float, large_bytes: int) -> SimulatedCluster:

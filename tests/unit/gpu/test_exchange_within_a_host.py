@@ -8,8 +8,8 @@ from gpu_training import new_model, train, weights_of
 
 from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.algorithms.auto.explanation import duration
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.simulated.communicator import SimulatedCluster, SimulatedDevices
-from pushreduce.engine.worker import build_algorithm
 
 
 def test_a_step_reduces_and_broadcasts_once_and_only_the_leader_needs_the_sum(monkeypatch):

@@ -12,8 +12,8 @@ from test_gpu_share import KERNEL_SECONDS, MEMORY_BYTES_PER_SECOND, PCIE_BYTES_P
 
 from pushreduce.algorithms import spec
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.worker import build_algorithm
 
 SETTINGS = PipeSGDSettings(forecast=True, compression="4bit:hadamard")
 SCALE = 128

@@ -17,13 +17,13 @@ from pushreduce.algorithms.auto.candidates import FORECAST, SYNCHRONOUS, streami
 from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.algorithms.auto.facts import Job
 from pushreduce.algorithms.base import differing
+from pushreduce.algorithms.worker.coordinator import coordinator_of
+from pushreduce.algorithms.worker.trial_steps import TrialSteps, choose_by_trial
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.compression.formats import quantised
-from pushreduce.engine.automatic_choice import Takeover
-from pushreduce.engine.collectives.coordinator import coordinator_of
-from pushreduce.engine.speed.meter import SpeedMeter
-from pushreduce.engine.speed.step_clock import StepClock
-from pushreduce.engine.trial_steps import TrialSteps, choose_by_trial
+from pushreduce.optimizer.choice.automatic_choice import Takeover
+from pushreduce.optimizer.speed.meter import SpeedMeter
+from pushreduce.optimizer.speed.step_clock import StepClock
 
 NUM_MATRICES = 16
 NUM_WEIGHTS = 1 << 16

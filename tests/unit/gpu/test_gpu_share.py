@@ -19,10 +19,10 @@ from test_staged_arithmetic import VirtualLock
 from experiments.slow_links.host_network import SimulatedHosts
 from pushreduce.algorithms.auto.candidates import streaming
 from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD
+from pushreduce.algorithms.worker.sharding.shards import Shards
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.keywords import settings_of
-from pushreduce.engine.sharding.shards import Shards
-from pushreduce.engine.worker import build_algorithm
+from pushreduce.optimizer.keywords import settings_of
 
 SCALE, PERIOD = 32, 4
 ODD = "124 M in odd sizes"

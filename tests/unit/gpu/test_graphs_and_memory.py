@@ -8,15 +8,15 @@ from fake_device import CUDA, run_on_fake_gpus
 from fake_streams import Event
 
 from pushreduce.algorithms.auto.memory import MemoryWatch
+from pushreduce.algorithms.worker.coordinator import coordinator_of
+from pushreduce.algorithms.worker.hook_link import HookLink
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpu_memory
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.compression.setting import compression_named
-from pushreduce.engine.collectives.coordinator import coordinator_of
-from pushreduce.engine.collectives.process_group import ProcessGroupOverMPI
-from pushreduce.engine.hook_link import HookLink
-from pushreduce.engine.speed.step_clock import StepClock
-from pushreduce.integrations.ddp.bucket_averager import BucketAverager
+from pushreduce.gradients.hooks.bucket_averager import BucketAverager
+from pushreduce.optimizer.collectives.process_group import ProcessGroupOverMPI
+from pushreduce.optimizer.speed.step_clock import StepClock
 
 GB = 1 << 30
 
@@ -53,7 +53,7 @@ def test_the_timers_stand_still_during_a_capture():
 
 def test_a_captured_hook_averages_as_ddp_does_or_refuses(monkeypatch):
     monkeypatch.setattr(
-        "pushreduce.integrations.ddp.bucket_averager.allreduce_hook", lambda group, bucket: (group, bucket)
+        "pushreduce.gradients.hooks.bucket_averager.allreduce_hook", lambda group, bucket: (group, bucket)
     )
 
     def body(communicator, gpu):

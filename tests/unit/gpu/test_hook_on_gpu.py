@@ -6,11 +6,11 @@ import pytest
 import torch
 from fake_device import CUDA, is_on_gpu, run_on_fake_gpus
 
+from pushreduce.algorithms.worker.hook_link import HookLink
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.communication.torch_distributed import group_averaging
 from pushreduce.compression.setting import compression_named, compression_of_width
-from pushreduce.engine.hook_link import HookLink
-from pushreduce.integrations.ddp.bucket_averager import BucketAverager
+from pushreduce.gradients.hooks.bucket_averager import BucketAverager
 
 SHAPES = [(32, 64), (32,), (64, 32)]
 NUM_RANKS = 2

@@ -14,11 +14,11 @@ from torch import nn
 from torch.utils._pytree import tree_map_only
 
 from pushreduce import DistributedOptimizer, algorithms
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.keywords import settings_of
-from pushreduce.engine.worker import build_algorithm
-from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.settings.optimizer import OptimizerSettings
+from pushreduce.optimizer.keywords import settings_of
+from pushreduce.research.training.reporting.metrics import read_records
+from pushreduce.research.training.settings.optimizer import OptimizerSettings
 
 ALLOWED_WAITS = {"adpsgd": 1, "preduce": 2, "easgd": 2, "parameter-server": 1}
 """The waits in a step. These algorithms change weights in CPU memory, under a lock. All others may not wait at all."""

@@ -12,10 +12,10 @@ from gpu_training import new_model, train, weights_of
 from small_loop import SETTINGS, build
 
 from pushreduce import DistributedOptimizer
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.simulated.communicator import Aborted, SimulatedCluster
 from pushreduce.compression.matrices import orthonormalise_stacks
-from pushreduce.engine.worker import build_algorithm
 
 
 def script(name, *, before_step=None, after_step=None, num_steps=9, end=weights_of, **options):

@@ -16,7 +16,7 @@ from pushreduce.algorithms.auto.candidates import streaming
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.settings.command_line import with_algorithm
+from pushreduce.research.training.settings.command_line import with_algorithm
 
 WIDTH, NUM_LAYERS = 256, 8
 MODEL_BYTES = 4 * 2 * NUM_LAYERS * WIDTH**2
@@ -29,8 +29,8 @@ PIECES = (
     "communication.interface.flat._STAGED_ELEMENTS",
     "communication.interface.compressed_average._MAX_CHUNK_ELEMENTS",
     "communication.interface.staging._MIN_ELEMENTS",
-    "training.checkpointing.stored_once._PIECE_ELEMENTS",
-    "training.reporting.update_size._MAX_SENT_ELEMENTS",
+    "research.training.checkpointing.stored_once._PIECE_ELEMENTS",
+    "research.training.reporting.update_size._MAX_SENT_ELEMENTS",
 )
 
 

@@ -6,9 +6,9 @@ from fake_device import CUDA, is_on_gpu, paged_like, run_on_fake_gpus
 from torch import nn
 
 from pushreduce import DistributedOptimizer
+from pushreduce.algorithms.worker.optimizer_broadcast import broadcast_optimizer_state
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.optimizer_broadcast import broadcast_optimizer_state
-from pushreduce.engine.resuming.part import keeping_own
+from pushreduce.optimizer.resuming.part import keeping_own
 
 
 def new_job(make_momentum=paged_like):

@@ -12,12 +12,12 @@ from sharded_on_one_rank import like, mesh_of_one_rank, sharded
 from slow_cases import slow
 
 from pushreduce.algorithms.auto.candidates import streaming
+from pushreduce.algorithms.worker.sharding.shards import local_part
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.runtime.devices import gpus
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
-from pushreduce.engine.keywords import settings_of
-from pushreduce.engine.sharding.shards import local_part
-from pushreduce.engine.worker import build_algorithm
+from pushreduce.optimizer.keywords import settings_of
 
 SHAPES, STEP_SECONDS = [(700, 24), (24, 500), (24, 24), (5,), (6, 4, 3, 3)], 0.25
 NUM_WEIGHTS = sum(torch.Size(each).numel() for each in SHAPES)

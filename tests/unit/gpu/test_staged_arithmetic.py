@@ -15,14 +15,14 @@ from experiments.slow_links.host_network import SimulatedHosts
 from pushreduce.algorithms.auto.candidates import streaming
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.streaming.algorithm import StreamingLocalSGD
+from pushreduce.algorithms.worker.membership.group import Group
+from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.interface import pinned_memory
 from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.keywords import settings_of
-from pushreduce.engine.membership.group import Group
-from pushreduce.engine.worker import build_algorithm
+from pushreduce.optimizer.keywords import settings_of
 
 STEP_SECONDS = 0.25
 SHAPES = [(700, 24), (), (24, 500), (24, 24), (5,), (24, 24), (6, 4, 3, 3)]

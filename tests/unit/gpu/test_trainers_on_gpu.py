@@ -8,13 +8,13 @@ from fake_device import CUDA, is_on_gpu, paged_like, run_on_fake_gpus
 from torch import nn
 
 from pushreduce import DistributedOptimizer, torch_private
+from pushreduce.algorithms.worker.coordinator import coordinator_of
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.collectives import tensors
-from pushreduce.engine.collectives.coordinator import coordinator_of
-from pushreduce.integrations.ddp.optimizer import AttachedOptimizer
-from pushreduce.integrations.splitting.policy import SplitPolicy
-from pushreduce.integrations.splitting.rows import Layout
-from pushreduce.integrations.splitting.step import DividedStep
+from pushreduce.gradients.splitting.policy import SplitPolicy
+from pushreduce.gradients.splitting.rows import Layout
+from pushreduce.gradients.splitting.step import DividedStep
+from pushreduce.optimizer.collectives import tensors
+from pushreduce.run.ddp.optimizer import AttachedOptimizer
 
 ROW_BYTES = 1 << 20
 

@@ -8,7 +8,7 @@ import torch
 from pushreduce.communication.interface.agreement import AgreedError
 from pushreduce.communication.runtime.devices import gpus
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.device import choose_device
+from pushreduce.research.training.device import choose_device
 
 WHEEL = "sm_75 sm_80 sm_86 sm_90 sm_100 sm_120 compute_120"
 

@@ -66,9 +66,9 @@ def test_an_algorithm_is_named_only_in_its_package_and_the_registry(name: str) -
     if name in pushreduce.__all__:  # Horovod's function has the name of an algorithm
         naming.remove("__init__.py")
     # `auto` chooses among the algorithms. Streaming Local SGD has the settings of Local SGD, also under `join`.
-    streaming = ("algorithms/streaming/", "engine/membership/", "engine/joining.py")
+    streaming = ("algorithms/streaming/", "algorithms/worker/membership/", "optimizer/joining.py")
     # Under --ddp and for a sharded model, these stand in for all-reduce SGD.
-    hook = "integrations/ddp/default_hook.py", "engine/sharding/synchronous.py"
+    hook = "run/ddp/default_hook.py", "algorithms/worker/sharding/synchronous.py"
     users = ("algorithms/auto/", *(streaming * (name == "localsgd")), *(hook * (name == "allreduce")))
     assert {each for each in naming if not each.startswith(users)} == {"algorithms/__init__.py"}
 
@@ -106,7 +106,7 @@ def test_the_command_line_needs_neither_torch_nor_mpi() -> None:
     program = f"""
 import sys
 sys.path.insert(0, {str(PACKAGE.parent)!r})
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.training.settings.command_line import parse
 parse([])
 try:
     parse(["--help", "all"])
@@ -143,9 +143,9 @@ def test_a_run_is_read_and_compared_without_torch_or_mpi() -> None:
     program = f"""
 import runpy, sys
 sys.path.insert(0, {str(PACKAGE.parent)!r})
-import pushreduce.training.reporting.curves
-import pushreduce.training.reporting.summary
-import pushreduce.training.reporting.metrics
+import pushreduce.research.training.reporting.curves
+import pushreduce.research.training.reporting.summary
+import pushreduce.research.training.reporting.metrics
 sys.argv = ["pushreduce", "compare", "--help"]
 try:
     runpy.run_module("pushreduce", run_name="__main__")

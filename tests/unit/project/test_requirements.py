@@ -16,7 +16,7 @@ import pytest
 import yaml
 from packaging.requirements import Requirement
 
-from pushreduce.cluster.horovod_build import target
+from pushreduce.research.cluster.horovod_build import target
 from pushreduce.settings.error_text import EXTRA_OF_MODULE
 
 ROOT = Path(__file__).parents[3]

@@ -19,7 +19,7 @@ import pytest
 ROOT = areas.TESTS.parent
 COPIED = (
     ".gitignore scripts/test.sh scripts/environment.sh tests/areas.py tests/fingerprint.py "
-    "src/pushreduce/cluster/horovod_build/toolchain.py"
+    "src/pushreduce/research/cluster/horovod_build/toolchain.py"
 ).split()
 NOTING = 'echo "$@" >>.venv/calls; eval "${DURING_TESTS-}"'
 PROGRAMS = {
@@ -29,7 +29,7 @@ PROGRAMS = {
     "id": "echo 0",
     **dict.fromkeys(("ruff", "mypy", "shellcheck", "ip", "tc"), ":"),
 }
-SSH_TEST = "tests/unit/cluster/test_ssh_hosts.py"
+SSH_TEST = "tests/unit/run/test_ssh_hosts.py"
 
 
 class Checkout:
@@ -150,7 +150,7 @@ def test_the_short_run_is_never_skipped(checkout: Checkout) -> None:
 
 @pytest.mark.slow
 def test_a_run_continues_with_the_files_that_have_not_passed(checkout: Checkout) -> None:
-    checkout.write(other := "tests/unit/cluster/test_ssh_other.py", "")
+    checkout.write(other := "tests/unit/run/test_ssh_other.py", "")
     passing_one = (
         f'for word; do case $word in --passed-files=*) echo {SSH_TEST} >>"${{word#*=}}";; esac; done'
     )

@@ -19,8 +19,8 @@ from pushreduce.cli import self_test
 from pushreduce.communication.simulated.communicator import Aborted, SimulatedCluster, SimulatedCommunicator
 from pushreduce.communication.simulated.exchange import CollectiveOperation
 from pushreduce.compression.wire import Wire
+from pushreduce.research.training.settings.command_line import parse
 from pushreduce.self_test import checks, features, report, running
-from pushreduce.training.settings.command_line import parse
 
 CHECKS = checks.all_checks()
 DEFAULTS = [each for each in CHECKS if (each.title, each.dtype) == (each.spec.name, "float64")]

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
+from pushreduce.research.training.settings.command_line import parse
+from pushreduce.research.training.settings.run import run_settings
 from pushreduce.settings.file import to_yaml
 from pushreduce.settings.section import SettingsError, documented_option, leaves, option
-from pushreduce.training.settings.command_line import parse
-from pushreduce.training.settings.run import run_settings
 
 
 def error_of(argv: list[str]) -> str:

@@ -8,12 +8,12 @@ import pytest
 
 from pushreduce.cli import emulate, plan
 from pushreduce.communication.simulated.cluster.model import load_cluster_model
+from pushreduce.research.training.settings.command_line import parse
+from pushreduce.research.training.settings.migrations import migrate_settings
+from pushreduce.research.training.settings.run import load, settings_class
 from pushreduce.settings import yaml_text
 from pushreduce.settings.file import load_values
 from pushreduce.settings.section import SettingsError
-from pushreduce.training.settings.command_line import parse
-from pushreduce.training.settings.migrations import migrate_settings
-from pushreduce.training.settings.run import load, settings_class
 
 CLEAN = """\
 algorithm: localsgd

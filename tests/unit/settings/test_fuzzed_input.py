@@ -26,12 +26,16 @@ from PIL import Image
 from threaded_ranks import outcomes_of
 
 from pushreduce.communication.interface.agreement import AgreedError, build_on_all
+from pushreduce.research.training.checkpointing.verified_files import (
+    load_state,
+    read_sealed_json,
+    write_sealed_json,
+)
+from pushreduce.research.training.model import load_weights
+from pushreduce.research.training.settings.command_line import parse
+from pushreduce.research.training.settings.run import check, load, run_settings
 from pushreduce.settings.file import to_yaml
 from pushreduce.settings.section import SettingsError, leaves, option
-from pushreduce.training.checkpointing.verified_files import load_state, read_sealed_json, write_sealed_json
-from pushreduce.training.model import load_weights
-from pushreduce.training.settings.command_line import parse
-from pushreduce.training.settings.run import check, load, run_settings
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.language.settings import LanguageSettings

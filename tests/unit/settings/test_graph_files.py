@@ -13,11 +13,11 @@ import pytest
 from pushreduce.cli import topology as command
 from pushreduce.communication.interface.mixing import describe
 from pushreduce.communication.interface.topology import build_topology
+from pushreduce.research.training.reporting.comparison import read_settings
+from pushreduce.research.training.run_directory import RunDirectory
+from pushreduce.research.training.settings.command_line import parse
 from pushreduce.settings.graphs import GRAPHS, named_or_read
 from pushreduce.settings.section import SettingsError
-from pushreduce.training.reporting.comparison import read_settings
-from pushreduce.training.run_directory import RunDirectory
-from pushreduce.training.settings.command_line import parse
 
 CHAIN = np.array([[2, 1, 0], [1, 1, 1], [0, 1, 2]]) / 3
 WEIGHTED = np.array([[0.75, 0.25, 0], [0.25, 0.25, 0.5], [0, 0.5, 0.5]])

@@ -13,10 +13,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pushreduce import algorithms
+from pushreduce.research.training.settings.run import Settings, all_rules, check, run_settings, settings_class
 from pushreduce.settings.file import dataclass_from_yaml, to_yaml
 from pushreduce.settings.graphs import GRAPHS
 from pushreduce.settings.section import SettingsError, documented_option, leaves, option, sections
-from pushreduce.training.settings.run import Settings, all_rules, check, run_settings, settings_class
 
 
 def from_yaml(text: str, *, source: str) -> Settings:

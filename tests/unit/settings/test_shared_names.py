@@ -10,11 +10,11 @@ import torch
 from pushreduce import algorithms
 from pushreduce.cli import train
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.keywords import settings_of
-from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.optimizer.keywords import settings_of
+from pushreduce.optimizer.optimizer import DistributedOptimizer
+from pushreduce.research.training.settings.command_line import build_parser, parse
 from pushreduce.settings.file import to_yaml
 from pushreduce.settings.section import SettingsError, option
-from pushreduce.training.settings.command_line import build_parser, parse
 
 # Each entry has an algorithm, a shared name, the field that it sets, a value and a different value.
 HIDDEN = [

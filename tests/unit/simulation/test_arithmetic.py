@@ -12,7 +12,7 @@ from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.work import Work
 from pushreduce.compression.cost_model import encoding_of
 from pushreduce.compression.formats import format_named
-from pushreduce.simulation.planning import simulate_variant, variants
+from pushreduce.research.simulation.planning import simulate_variant, variants
 
 SIZES = [4_000_000]
 MODEL = ClusterModel(num_hosts=8, link_bits_per_second=32e6, latency_seconds=0.0, step_seconds=1.0)

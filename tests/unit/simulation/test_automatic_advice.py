@@ -7,8 +7,8 @@ import pytest
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE, streaming
 from pushreduce.communication.simulated.cluster.machine import TYPICAL_MACHINES
 from pushreduce.communication.simulated.cluster.model import ClusterModel
-from pushreduce.simulation import planning
-from pushreduce.simulation.plan_report import describe_choices
+from pushreduce.research.simulation import planning
+from pushreduce.research.simulation.plan_report import describe_choices
 
 PARAMETER_BYTES = [10**7] * 10
 FIRST = streaming(4, 1, 4, False)

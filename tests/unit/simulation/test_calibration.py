@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pushreduce.communication.simulated.cluster.model import ClusterModel, Uncertainty
-from pushreduce.simulation.calibration import Sample, StepTimes, fit, fit_steps
+from pushreduce.research.simulation.calibration import Sample, StepTimes, fit, fit_steps
 
 MODEL = ClusterModel(
     num_hosts=4,

@@ -10,8 +10,8 @@ import torch
 
 from pushreduce.communication.simulated.cluster.model import ClusterModel, Uncertainty
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.simulation.calibration import fit, fit_steps
-from pushreduce.simulation.measurement import Measurer, TurnTopology
+from pushreduce.research.simulation.calibration import fit, fit_steps
+from pushreduce.research.simulation.measurement import Measurer, TurnTopology
 
 COUNTER_BYTES = 8
 MODEL = ClusterModel(

@@ -11,10 +11,10 @@ import numpy as np
 import pytest
 
 from pushreduce.communication.simulated.cluster.model import ClusterModel, Uncertainty, load_cluster_model
-from pushreduce.simulation import planning
-from pushreduce.simulation.accuracy import Accuracies
-from pushreduce.simulation.plan_view import CSV_FIELDS, draw, to_csv, to_markdown
-from pushreduce.simulation.planning import (
+from pushreduce.research.simulation import planning
+from pushreduce.research.simulation.accuracy import Accuracies
+from pushreduce.research.simulation.plan_view import CSV_FIELDS, draw, to_csv, to_markdown
+from pushreduce.research.simulation.planning import (
     Interval,
     Prediction,
     baseline,
@@ -24,7 +24,7 @@ from pushreduce.simulation.planning import (
     rank_counts,
     variants,
 )
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.training.settings.command_line import parse
 
 MODEL = ClusterModel(
     num_hosts=8, link_bits_per_second=1e9, latency_seconds=50e-6, step_seconds=0.2, step_jitter=0.1

@@ -13,7 +13,7 @@ from small_loop import build
 from pushreduce import algorithms
 from pushreduce.cli import replay
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.training.settings.command_line import parse
 
 COMMON = (
     "--trace --dtype float64 --epochs 1 --shard-proportions 1 2 --dataset synthetic --image-size 8 "

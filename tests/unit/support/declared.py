@@ -1,8 +1,8 @@
 """The metadata for synthetic runs in tests: image classification, with the quantities of both LASGD and SGP."""
 
 from pushreduce import algorithms, workloads
+from pushreduce.research.training.reporting.metrics import RunMetadata
 from pushreduce.settings.format_version import FORMAT
-from pushreduce.training.reporting.metrics import RunMetadata
 
 DECLARED = RunMetadata(
     metrics=workloads.spec("digits").metrics,

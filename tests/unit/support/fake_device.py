@@ -355,7 +355,7 @@ def _patch_cuda(patch, mode: _FakeGpus) -> None:
     patch(torch.futures, "Future", Future)
     patch(codec, "has_kernels", lambda device, dtype: False)
     patch(torch.cuda, "reset_peak_memory_stats", reset_peak)
-    if shards := sys.modules.get("pushreduce.engine.sharding.shards"):
+    if shards := sys.modules.get("pushreduce.algorithms.worker.sharding.shards"):
         patch(shards, "pin", pin)
     patch(torch.cuda, "Stream", lambda device=None, priority=0: Stream(mode.gpu))
     patch(torch.cuda, "Event", lambda **keywords: Event(mode.gpu, **keywords))

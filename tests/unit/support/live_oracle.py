@@ -1,4 +1,4 @@
-"""Replays the events of hosts that come and go in float64 NumPy. It shares no code with `engine/membership`.
+"""Replays the events of hosts that come and go in float64 NumPy. It shares no code with `algorithms/worker/membership`.
 
 Every round makes a new version of the weights y and the momentum u from an earlier one, so the versions form a tree.
 The rounds of a group change only its hosts' own weights.

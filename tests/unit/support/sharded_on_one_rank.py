@@ -10,8 +10,8 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
+from pushreduce.algorithms.worker.sharding import shards
 from pushreduce.communication.runtime.devices.nccl import HOST_GROUP
-from pushreduce.engine.sharding import shards
 
 
 @contextmanager

@@ -19,8 +19,6 @@ from pathlib import Path
 
 import pytest
 
-from pushreduce.cluster.sharing.directory import Member, SharedDirectory
-from pushreduce.cluster.sharing.messages import Message
 from pushreduce.communication.interface.peer_messages import decode, encode
 from pushreduce.communication.runtime.file_gate import (
     PASS_AND_COUNT,
@@ -28,6 +26,8 @@ from pushreduce.communication.runtime.file_gate import (
     identity_of,
     stand_in_for,
 )
+from pushreduce.run.sharing.directory import Member, SharedDirectory
+from pushreduce.run.sharing.messages import Message
 
 SECONDS = 60
 LARGE = random.Random(0).randbytes(1_000_000)

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import torch
 
-from pushreduce.training.loop import TrainingLoop
-from pushreduce.training.model import initial_model
-from pushreduce.training.run_directory import RunDirectory
-from pushreduce.training.settings.run import Settings, run_settings
-from pushreduce.training.settings.training import TrainingSettings
+from pushreduce.research.training.loop import TrainingLoop
+from pushreduce.research.training.model import initial_model
+from pushreduce.research.training.run_directory import RunDirectory
+from pushreduce.research.training.settings.run import Settings, run_settings
+from pushreduce.research.training.settings.training import TrainingSettings
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.settings import DataSettings

@@ -4,9 +4,9 @@ import pytest
 
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.communicator import Aborted
-from pushreduce.simulation.simulated_run import train_simulated
-from pushreduce.training.reporting.summary import read_summary
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.simulation.simulated_run import train_simulated
+from pushreduce.research.training.reporting.summary import read_summary
+from pushreduce.research.training.settings.command_line import parse
 
 
 def test_a_diverged_run_is_not_advised_to_resume(tmp_path):

@@ -18,10 +18,10 @@ from experiments.harness.jobs import Job
 from experiments.harness.warm_start import are_possible, warm
 from pushreduce.cli import simulate
 from pushreduce.cli import sweep as command
-from pushreduce.sweep import curves, figure_style, processes, results, table
-from pushreduce.sweep.file import read_sweep_file
-from pushreduce.sweep.plan import make_plan
-from pushreduce.training.reporting.summary import read_summary
+from pushreduce.research.sweep import curves, figure_style, processes, results, table
+from pushreduce.research.sweep.file import read_sweep_file
+from pushreduce.research.sweep.plan import make_plan
+from pushreduce.research.training.reporting.summary import read_summary
 from pushreduce.workloads.workload_spec import Metric
 
 CLUSTER = "num_hosts: 2\nlink_bits_per_second: 1.0e+9\nround_trip_ms: 1\nstep_seconds: 0.1\n"

@@ -17,11 +17,11 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 
 from pushreduce import algorithms
 from pushreduce.communication.simulated.communicator import Aborted, SimulatedCluster
-from pushreduce.training.compute.device_batches import DeviceBatches
-from pushreduce.training.reporting import pending_losses
-from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.reporting.pending_losses import PendingLosses
-from pushreduce.training.settings.optimizer import OptimizerSettings
+from pushreduce.research.training.compute.device_batches import DeviceBatches
+from pushreduce.research.training.reporting import pending_losses
+from pushreduce.research.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.pending_losses import PendingLosses
+from pushreduce.research.training.settings.optimizer import OptimizerSettings
 from pushreduce.workloads import build_workload
 
 

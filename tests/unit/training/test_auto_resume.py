@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from pushreduce.research.training.run_directory import RunDirectory
+from pushreduce.research.training.settings.command_line import parse
 from pushreduce.settings.section import SettingsError
-from pushreduce.training.run_directory import RunDirectory
-from pushreduce.training.settings.command_line import parse
 
 
 @pytest.mark.parametrize("source", ["", "--recipe language-model", "--settings FILE"])

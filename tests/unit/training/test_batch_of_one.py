@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from pushreduce.training.model import check_batch_of_one
+from pushreduce.research.training.model import check_batch_of_one
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.settings import DataSettings

@@ -11,7 +11,7 @@ import torch
 from pushreduce.communication.interface.agreement import AgreedError
 from pushreduce.communication.runtime.environment import describe_process
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.device import choose_device
+from pushreduce.research.training.device import choose_device
 
 
 def choose(monkeypatch, wanted: str, visible: list[list[str]], ranks_per_host: int) -> list[str]:

@@ -11,7 +11,7 @@ import pytest
 from simulate_script import run_script
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from pushreduce.training.class_counts import ClassCounts
+from pushreduce.research.training.class_counts import ClassCounts
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.partition import compute_shard_sizes, count_classes, partition_dirichlet
 from pushreduce.workloads.settings import DataSettings

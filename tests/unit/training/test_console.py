@@ -7,9 +7,9 @@ from types import SimpleNamespace
 from small_loop import SETTINGS, build
 
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.console import conclude, emulated_host_notes
-from pushreduce.training.settings.run import run_settings
-from pushreduce.training.settings.training import EmulationSettings
+from pushreduce.research.training.console import conclude, emulated_host_notes
+from pushreduce.research.training.settings.run import run_settings
+from pushreduce.research.training.settings.training import EmulationSettings
 
 
 def note_for(slowness: list[float], time_stretch: float = 1.0, step_seconds: float = 0.1) -> str:

@@ -17,12 +17,12 @@ from small_loop import SETTINGS, build
 
 from pushreduce import algorithms
 from pushreduce.communication.simulated.communicator import Aborted, SimulatedCluster
-from pushreduce.training.checkpointing.checkpoint import Checkpoints, fingerprint
-from pushreduce.training.checkpointing.draft import CheckpointError, Draft
-from pushreduce.training.checkpointing.names import complete_checkpoints
-from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.settings.run import Settings
-from pushreduce.training.settings.training import TrainingSettings
+from pushreduce.research.training.checkpointing.checkpoint import Checkpoints, fingerprint
+from pushreduce.research.training.checkpointing.draft import CheckpointError, Draft
+from pushreduce.research.training.checkpointing.names import complete_checkpoints
+from pushreduce.research.training.reporting.metrics import read_records
+from pushreduce.research.training.settings.run import Settings
+from pushreduce.research.training.settings.training import TrainingSettings
 
 
 def with_checkpoints(epochs: float = 3.0, **training: object) -> Settings:

@@ -29,13 +29,13 @@ from pushreduce.algorithms.base.shares import Shares, Speed, divide, seconds_of_
 from pushreduce.communication.interface.agreement import AgreedError
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.optimizer import DistributedOptimizer
+from pushreduce.optimizer.optimizer import DistributedOptimizer
+from pushreduce.research.simulation.simulated_run import train_simulated
+from pushreduce.research.training.compute.emulated_compute import EmulatedCompute
+from pushreduce.research.training.reporting.metrics import read_records
+from pushreduce.research.training.settings.command_line import parse
+from pushreduce.research.training.settings.run import load
 from pushreduce.settings.section import SettingsError
-from pushreduce.simulation.simulated_run import train_simulated
-from pushreduce.training.compute.emulated_compute import EmulatedCompute
-from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.settings.command_line import parse
-from pushreduce.training.settings.run import load
 from pushreduce.workloads.images.workload import ImageClassification
 
 IMAGES = "--dataset synthetic --image-size 8 --num-synthetic-samples 400 --model mlp"

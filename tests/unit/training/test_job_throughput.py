@@ -1,6 +1,6 @@
 """The throughput in the summary of a host that has joined others."""
 
-from pushreduce.training.joining import JobThroughput
+from pushreduce.research.training.joining import JobThroughput
 
 
 def test_hosts_that_pause_for_different_times_report_the_same_throughput():

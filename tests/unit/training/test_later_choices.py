@@ -8,9 +8,9 @@ import torch
 from test_global_batches import log_of
 
 from pushreduce.communication.simulated.cluster.model import ClusterModel
-from pushreduce.simulation.simulated_run import train_simulated
-from pushreduce.training.settings.command_line import parse
-from pushreduce.training.settings.run import load
+from pushreduce.research.simulation.simulated_run import train_simulated
+from pushreduce.research.training.settings.command_line import parse
+from pushreduce.research.training.settings.run import load
 
 JOB = "--global-batch-size 16 --optimizer adamw --learning-rate 1e-4 --ema-decay 0.5"
 

@@ -15,16 +15,16 @@ from torch import nn
 from pushreduce import algorithms
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.communication.simulated.communicator import Aborted, SimulatedCluster
-from pushreduce.training.checkpointing import checkpoint
-from pushreduce.training.evaluate import EvaluationStoppedError, score
-from pushreduce.training.loop import TrainingLoop
-from pushreduce.training.model import initial_model
-from pushreduce.training.rank_model import RankModel
-from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.run_directory import RunDirectory
-from pushreduce.training.settings.optimizer import OptimizerSettings
-from pushreduce.training.settings.run import Settings, run_settings
-from pushreduce.training.settings.training import EmulationSettings, TrainingSettings
+from pushreduce.research.training.checkpointing import checkpoint
+from pushreduce.research.training.evaluate import EvaluationStoppedError, score
+from pushreduce.research.training.loop import TrainingLoop
+from pushreduce.research.training.model import initial_model
+from pushreduce.research.training.rank_model import RankModel
+from pushreduce.research.training.reporting.metrics import read_records
+from pushreduce.research.training.run_directory import RunDirectory
+from pushreduce.research.training.settings.optimizer import OptimizerSettings
+from pushreduce.research.training.settings.run import Settings, run_settings
+from pushreduce.research.training.settings.training import EmulationSettings, TrainingSettings
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.images.workload import ImageClassification
@@ -189,7 +189,8 @@ def test_a_checkpoint_older_than_decay_norms_and_biases_resumes_with_the_old_beh
     with monkeypatch.context() as earlier:
         earlier.setattr(checkpoint, "with_format", dict)  # Such a manifest had no format version.
         earlier.setattr(
-            "pushreduce.training.run._fixed_settings", lambda _: {"algorithm": "lasgd", "optimizer": "sgd"}
+            "pushreduce.research.training.run._fixed_settings",
+            lambda _: {"algorithm": "lasgd", "optimizer": "sgd"},
         )
         train(SimulatedCluster(2), settings, stop_after=2)
     other = replace(settings.optimizer, decay_norms_and_biases=False)
@@ -293,7 +294,7 @@ def test_a_single_worker_s_model_is_scored_once_if_it_is_the_consensus(
 ):
     passes = []
     monkeypatch.setattr(
-        "pushreduce.training.evaluator.score", lambda *each: passes.append(None) or score(*each)
+        "pushreduce.research.training.evaluator.score", lambda *each: passes.append(None) or score(*each)
     )
     settings = with_run_dir(tmp_path, algorithm=algorithm, training=TrainingSettings(epochs=0.2))
     train(SimulatedCluster(size), settings)

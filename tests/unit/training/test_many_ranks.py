@@ -9,16 +9,16 @@ from types import SimpleNamespace
 import pytest
 from declared import DECLARED
 
-from pushreduce import recipes
 from pushreduce.cli.simulate import main
 from pushreduce.communication.runtime.health import stop_signals
+from pushreduce.research import recipes
+from pushreduce.research.training.adaptation import adapt_to_ranks, without_too_small_batch
+from pushreduce.research.training.reporting.summary import read_summary, summarise
+from pushreduce.research.training.schedule import LearningRate
+from pushreduce.research.training.settings.command_line import parse
+from pushreduce.research.training.settings.run import load
 from pushreduce.settings.file import to_yaml
 from pushreduce.settings.section import SettingsError, leaves
-from pushreduce.training.adaptation import adapt_to_ranks, without_too_small_batch
-from pushreduce.training.reporting.summary import read_summary, summarise
-from pushreduce.training.schedule import LearningRate
-from pushreduce.training.settings.command_line import parse
-from pushreduce.training.settings.run import load
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.language.workload import LanguageModelling
 

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pushreduce.training.milestones import Milestones
-from pushreduce.training.settings.training import TrainingSettings
+from pushreduce.research.training.milestones import Milestones
+from pushreduce.research.training.settings.training import TrainingSettings
 
 intervals = st.sampled_from([0.1, 0.3, 1 / 3, 0.7, 1.0, 2.5, 7.0, 1000.0])
 

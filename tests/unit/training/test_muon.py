@@ -13,10 +13,10 @@ from torch import nn
 
 from pushreduce import algorithms
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.schedule import build_optimizer
-from pushreduce.training.settings.command_line import parse
-from pushreduce.training.settings.optimizer import OptimizerSettings
+from pushreduce.research.training.reporting.metrics import read_records
+from pushreduce.research.training.schedule import build_optimizer
+from pushreduce.research.training.settings.command_line import parse
+from pushreduce.research.training.settings.optimizer import OptimizerSettings
 
 MUON = OptimizerSettings(optimizer="muon", base_lr=0.01, reference_batch_size=16, schedule="constant")
 

@@ -17,13 +17,13 @@ from pushreduce import algorithms
 from pushreduce.algorithms.lasgd.settings import LASGDSettings
 from pushreduce.communication.simulated.communicator import Aborted, SimulatedCluster
 from pushreduce.communication.simulated.observer import SimulatedObserver
-from pushreduce.training import job_figures
-from pushreduce.training.evaluate import score
-from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.reporting.summary import summarise
-from pushreduce.training.settings.command_line import with_algorithm
-from pushreduce.training.settings.optimizer import OptimizerSettings
-from pushreduce.training.settings.training import EmulationSettings, TrainingSettings
+from pushreduce.research.training import job_figures
+from pushreduce.research.training.evaluate import score
+from pushreduce.research.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.summary import summarise
+from pushreduce.research.training.settings.command_line import with_algorithm
+from pushreduce.research.training.settings.optimizer import OptimizerSettings
+from pushreduce.research.training.settings.training import EmulationSettings, TrainingSettings
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.images import models
 from pushreduce.workloads.images.workload import ImageClassification

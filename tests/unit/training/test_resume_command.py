@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
+from pushreduce.research.training import launchers
 from pushreduce.settings.command_line import HOSTFILE_VARIABLE, program_command
-from pushreduce.training import launchers
 
 
 @pytest.mark.parametrize(

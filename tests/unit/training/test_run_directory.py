@@ -16,9 +16,9 @@ import pytest
 from threaded_ranks import error_of, results_of
 
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.training import run_directory
-from pushreduce.training.run_directory import RunDirectory
-from pushreduce.training.settings.run import Settings, load, run_settings
+from pushreduce.research.training import run_directory
+from pushreduce.research.training.run_directory import RunDirectory
+from pushreduce.research.training.settings.run import Settings, load, run_settings
 
 SIZES = pytest.mark.parametrize("size", [1, 2, 5])
 

@@ -3,10 +3,10 @@
 import pytest
 
 from pushreduce.communication.simulated.cluster.model import ClusterModel
+from pushreduce.research.simulation.simulated_run import train_simulated
+from pushreduce.research.training.reporting.metrics import read_records
+from pushreduce.research.training.settings.command_line import parse
 from pushreduce.settings.section import SettingsError
-from pushreduce.simulation.simulated_run import train_simulated
-from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.settings.command_line import parse
 
 DATA = "--dataset synthetic --image-size 8 --num-synthetic-samples 400 --model mlp --batch-size-per-rank 4"
 

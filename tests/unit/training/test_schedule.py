@@ -10,8 +10,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pushreduce.training.schedule import LearningRate, build_optimizer
-from pushreduce.training.settings.optimizer import OptimizerSettings
+from pushreduce.research.training.schedule import LearningRate, build_optimizer
+from pushreduce.research.training.settings.optimizer import OptimizerSettings
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.settings import DataSettings
 

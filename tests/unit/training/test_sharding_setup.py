@@ -5,9 +5,9 @@ import torch
 from torch import nn
 
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.research.training.settings.command_line import Request
+from pushreduce.research.training.sharding import _layers_of, shard_model
 from pushreduce.settings.section import SettingsError
-from pushreduce.training.settings.command_line import Request
-from pushreduce.training.sharding import _layers_of, shard_model
 from pushreduce.workloads.translation.workload import Translation
 
 

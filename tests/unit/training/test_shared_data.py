@@ -11,10 +11,10 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.simulation.simulated_run import train_simulated
-from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.settings.command_line import parse
-from pushreduce.training.settings.run import load
+from pushreduce.research.simulation.simulated_run import train_simulated
+from pushreduce.research.training.reporting.metrics import read_records
+from pushreduce.research.training.settings.command_line import parse
+from pushreduce.research.training.settings.run import load
 from pushreduce.workloads.images.synthetic import SyntheticImages
 
 DATA = "--dataset synthetic --image-size 8 --num-synthetic-samples 400 --model mlp --batch-size-per-rank 4"

@@ -5,9 +5,9 @@ from small_loop import build
 from torch.distributed.launcher.api import LaunchConfig
 
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training import launchers
-from pushreduce.training.checkpointing.stop_limit import StopLimit
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.training import launchers
+from pushreduce.research.training.checkpointing.stop_limit import StopLimit
+from pushreduce.research.training.settings.command_line import parse
 
 
 @pytest.mark.parametrize(

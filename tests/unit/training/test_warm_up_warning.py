@@ -9,7 +9,7 @@ import pytest
 from small_loop import SETTINGS, build
 
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.learning_checks import warm_up_warnings
+from pushreduce.research.training.learning_checks import warm_up_warnings
 
 
 @pytest.mark.parametrize(("warmup_steps", "has_warning"), [(50, False), (51, True)])

@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.rank_setup import loader_workers
+from pushreduce.research.training.rank_setup import loader_workers
 
 
 @pytest.mark.parametrize(

@@ -15,12 +15,12 @@ import torch
 
 from pushreduce import workloads
 from pushreduce.cli import compare, replay, simulate
-from pushreduce.cluster.supervisor import JobCommand
+from pushreduce.research.cluster.supervisor import JobCommand
+from pushreduce.research.training.evaluate import score
+from pushreduce.research.training.reporting.comparison import read_settings
+from pushreduce.research.training.run_directory import RunDirectory
+from pushreduce.research.training.settings.command_line import parse
 from pushreduce.settings.section import SettingsError
-from pushreduce.training.evaluate import score
-from pushreduce.training.reporting.comparison import read_settings
-from pushreduce.training.run_directory import RunDirectory
-from pushreduce.training.settings.command_line import parse
 from pushreduce.workloads.interface import Workload
 from pushreduce.workloads.own import files
 

@@ -14,9 +14,9 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from pushreduce import workloads
 from pushreduce.cli import compare, replay, simulate
-from pushreduce.training import rank_setup
-from pushreduce.training.reporting import curves
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.training import rank_setup
+from pushreduce.research.training.reporting import curves
+from pushreduce.research.training.settings.command_line import parse
 from pushreduce.workloads.interface import Workload
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "own_model" / "least_squares.py"
@@ -192,7 +192,7 @@ def test_a_metric_is_that_of_the_mean_model_in_every_output(capsys):
 
 def test_shards_that_were_built_for_other_workers_are_refused(capsys):
     options = f"{write('np.arange(12).reshape(num_workers, -1)')} --worker host"
-    with mock.patch("pushreduce.training.settings.run.Settings.has_host_workers", False):
+    with mock.patch("pushreduce.research.training.settings.run.Settings.has_host_workers", False):
         assert simulated(options, "--num-workers 4 --ranks-per-host 2") == 2
     assert "was called for 4 ranks, but lasgd runs with 2 workers on 4 ranks" in capsys.readouterr().err
 

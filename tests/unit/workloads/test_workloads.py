@@ -14,11 +14,11 @@ from counting_aloud import write_corpus
 from tiny_pretrained import save_chats, save_model
 
 from pushreduce import workloads
+from pushreduce.algorithms.worker.worker import Worker, build_algorithm
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.worker import Worker, build_algorithm
+from pushreduce.research.training.evaluate import score
+from pushreduce.research.training.shared_data import SharedOrder
 from pushreduce.settings.section import Section
-from pushreduce.training.evaluate import score
-from pushreduce.training.shared_data import SharedOrder
 from pushreduce.workloads.interface import ImageSamples, TextSamples, Workload
 from pushreduce.workloads.language.settings import LanguageSettings
 from pushreduce.workloads.own import files

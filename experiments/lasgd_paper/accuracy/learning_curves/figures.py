@@ -28,8 +28,8 @@ from matplotlib.ticker import LogLocator
 
 from pushreduce.cli import sweep
 from pushreduce.cli.entry import clean_exit, run
-from pushreduce.training.reporting.curves import STYLE, use_logarithmic_scale
-from pushreduce.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.curves import STYLE, use_logarithmic_scale
+from pushreduce.research.training.reporting.metrics import read_records
 from pushreduce.workloads.images.arrays import open_fashion_mnist
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.settings import DataSettings

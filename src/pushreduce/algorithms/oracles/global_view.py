@@ -2,7 +2,7 @@
 
 This module must share no code with the implementations or with `communication`. Their agreement is evidence only as
 long as they have nothing in common but the papers' formulas. Each algorithm's oracle is the `oracle.py` in its package,
-and `simulation/replay.py` reads the traces of real runs.
+and `research/simulation/replay.py` reads the traces of real runs.
 
 A trace has one list of events per rank, in that rank's order. Events are the dictionaries that `--trace` writes, and
 each oracle documents its own. Every gradient appears in exactly one event with `num_samples` > 0, in the order of the

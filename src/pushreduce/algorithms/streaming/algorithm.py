@@ -26,7 +26,8 @@ So d is a mean step, times the steps of the fastest worker. With a plain mean, s
 one's update. Their steps count less, because they are computed at older weights, and extrapolating them overshoots.
 With equal steps and batches, w_i and g are 1.
 
-When the lines run depends on the membership: see `fixed_rounds.py`, and `engine/membership` for hosts that come and go.
+When the lines run depends on the membership: see `fixed_rounds.py`, and `algorithms/worker/membership` for hosts that
+come and go.
 """
 
 from __future__ import annotations

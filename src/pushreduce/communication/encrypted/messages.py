@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 from pushreduce.communication.interface.peer_messages import MAX_HOSTS, Count, Label, Name
 
 PROTOCOL = 8
-"""Raise it whenever these messages, those of `engine/membership` or the arithmetic of a round change."""
+"""Raise it whenever these messages, those of `algorithms/worker/membership` or the arithmetic of a round change."""
 MAX_CONTROL_BYTES = 1 << 20
 HEARTBEAT = b"\0"
 GOODBYE = b"\1"

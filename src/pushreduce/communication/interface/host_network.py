@@ -1,4 +1,4 @@
-"""The interface between a host and the others of a job whose hosts come and go (`engine/membership`).
+"""The interface between a host and the others of a job whose hosts come and go (`algorithms/worker/membership`).
 
 Each host publishes a status, and reads those of the others. Hosts that have agreed on a list connect as a `Mesh`.
 `encrypted` implements it for real hosts, and `experiments/slow_links/host_network.py` in virtual time.

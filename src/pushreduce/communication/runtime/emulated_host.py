@@ -1,8 +1,8 @@
 """Reads the properties of the emulated host that this process runs on.
 
 `pushreduce emulate` gives each host a file with its properties. The hosts share the CPUs of one machine, so the
-programs themselves must implement slow hosts and stretched time. `training/compute/emulated_compute.py` lengthens
-computation, and `mpi_settings.py` lengthens Horovod's cycle. The emulated cluster shapes the links itself.
+programs themselves must implement slow hosts and stretched time. `research/training/compute/emulated_compute.py`
+lengthens computation, and `mpi_settings.py` lengthens Horovod's cycle. The emulated cluster shapes the links itself.
 """
 
 from __future__ import annotations

@@ -23,14 +23,14 @@ from accelerate.data_loader import DataLoaderShard
 from torch.utils.data import IterableDataset
 from transformers.trainer import Trainer, safe_globals
 
+from pushreduce.algorithms.worker.coordinator import coordinator_of
 from pushreduce.communication.interface.errors import CoordinationError
-from pushreduce.engine import process
-from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.integrations.transformers_trainer.stages import (
     DataPosition,
     keeping_epoch_when_skipping,
     stages_of,
 )
+from pushreduce.optimizer import process
 
 if TYPE_CHECKING:
     from torch.utils.data import DataLoader

@@ -27,13 +27,10 @@ from transformers.trainer import Trainer
 from transformers.trainer_utils import seed_worker
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.engine.batches.micro_batches import DividedMicroBatches
-from pushreduce.engine.collectives import objects
+from pushreduce.gradients.splitting.rows import with_new_containers
+from pushreduce.gradients.splitting.split import RowSlice
+from pushreduce.gradients.splitting.step import DividedStep
 from pushreduce.integrations.accelerate import distributed_optimizer_in
-from pushreduce.integrations.overrides import overriding
-from pushreduce.integrations.splitting.rows import with_new_containers
-from pushreduce.integrations.splitting.split import RowSlice
-from pushreduce.integrations.splitting.step import DividedStep
 from pushreduce.integrations.transformers_trainer.data_order import (
     ShardedOrder,
     SharedGenerators,
@@ -52,6 +49,9 @@ from pushreduce.integrations.transformers_trainer.stages import (
     counting_tokens_once,
     stages_of,
 )
+from pushreduce.optimizer.batches.micro_batches import DividedMicroBatches
+from pushreduce.optimizer.collectives import objects
+from pushreduce.overrides import overriding
 
 if TYPE_CHECKING:
     from torch.utils.data import DataLoader

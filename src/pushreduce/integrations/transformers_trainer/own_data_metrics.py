@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from pushreduce import torch_private
+from pushreduce.algorithms.worker.coordinator import coordinator_of
 from pushreduce.communication.interface.remedies import remedy
-from pushreduce.engine.collectives.coordinator import coordinator_of
 from pushreduce.integrations.sync_points import SyncPoints
 from pushreduce.integrations.transformers_trainer.stages import stages_of
 

@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from pushreduce.integrations.overrides import overriding
-from pushreduce.integrations.splitting.equivalence_check import as_logged
-from pushreduce.integrations.splitting.logged_values import MicroBatchId
-from pushreduce.integrations.splitting.step import DividedStep
+from pushreduce.gradients.splitting.equivalence_check import as_logged
+from pushreduce.gradients.splitting.logged_values import MicroBatchId
+from pushreduce.gradients.splitting.step import DividedStep
+from pushreduce.overrides import overriding
 
 if TYPE_CHECKING:
     from transformers.trainer import Trainer

@@ -25,7 +25,7 @@ import torch
 import transformers.trainer
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.integrations.overrides import overriding, wrapping
+from pushreduce.overrides import overriding, wrapping
 from pushreduce.patches import TRAINER_METHODS, TRAINER_VALUES, TrainerClient
 
 if TYPE_CHECKING:

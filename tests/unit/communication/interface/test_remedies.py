@@ -9,21 +9,32 @@ import pushreduce
 from pushreduce.communication.interface import remedies
 
 PACKAGE = Path(pushreduce.__file__).parent
-SEARCHED = ("algorithms", "communication", "engine", "integrations", "cluster/run", "cluster/ssh")
+SEARCHED = (
+    "algorithms",
+    "communication",
+    "optimizer",
+    "gradients",
+    "integrations",
+    "run/agent",
+    "run/ssh",
+    "run/trainers",
+    "run/ddp",
+)
 API = re.compile(
     r"(consensus|finish|distribute|optimizer\.prepare|optimizer\.no_sync|pushreduce\.\w+|\binit)\("
     r"|DistributedOptimizer|PushReduce|skip_non_finite|divide_batches|\b(algorithm|pace|compression|worker)=\""
 )
 ONLY_FOR_THE_API = [
     # Prepared loops, samplers, joining and sharding
-    "engine/batches/loader.py", "engine/batches/loop/*", "engine/batches/queued_loop.py", "engine/batches/script.py",
-    "engine/batches/weighing.py", "engine/*sampler.py", "engine/joining.py", "engine/guards/schedule.py",
-    "engine/guards/sharded.py", "engine/sharding/*", "integrations/accelerate*.py", "integrations/unsupported.py",
+    "optimizer/batches/loader.py", "optimizer/batches/loop/*", "optimizer/batches/queued_loop.py",
+    "optimizer/batches/script.py", "optimizer/batches/weighing.py", "optimizer/*sampler.py", "optimizer/joining.py",
+    "optimizer/guards/schedule.py", "optimizer/guards/sharded.py", "algorithms/worker/sharding/*",
+    "integrations/accelerate*.py", "integrations/unsupported.py",
     # The arguments and methods of the API itself
-    "engine/keywords.py", "engine/optimizer.py", "engine/process.py", "engine/resuming/saved_state.py",
-    "algorithms/components/combined_optimizer.py", "engine/collectives/process_group.py", "communication/mpi/*",
-    "communication/runtime/launch.py", "engine/collectives/nccl_handover.py", "communication/runtime/devices/nccl.py",
-    "integrations/ddp/compression_hook.py",
+    "optimizer/keywords.py", "optimizer/optimizer.py", "optimizer/process.py", "optimizer/resuming/saved_state.py",
+    "algorithms/components/combined_optimizer.py", "optimizer/collectives/process_group.py", "communication/mpi/*",
+    "communication/runtime/launch.py", "optimizer/collectives/nccl_handover.py",
+    "communication/runtime/devices/nccl.py", "gradients/hooks/compression_hook.py",
     # Trainers that the script has connected itself
     "integrations/lightning*.py", "integrations/transformers.py",
 ]  # fmt: skip

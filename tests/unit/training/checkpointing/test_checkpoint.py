@@ -21,9 +21,9 @@ from threaded_ranks import error_of, outcomes_of, results_of
 from torch import nn
 
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.training.checkpointing.checkpoint import Checkpoints, LoadedCheckpoint, fingerprint
-from pushreduce.training.checkpointing.draft import CheckpointError, Draft, checksum_path
-from pushreduce.training.checkpointing.verified_files import find_file_damage, read_sealed_json
+from pushreduce.research.training.checkpointing.checkpoint import Checkpoints, LoadedCheckpoint, fingerprint
+from pushreduce.research.training.checkpointing.draft import CheckpointError, Draft, checksum_path
+from pushreduce.research.training.checkpointing.verified_files import find_file_damage, read_sealed_json
 
 MODEL = nn.Sequential(nn.Linear(3, 2), nn.BatchNorm1d(2))
 FINGERPRINT = fingerprint(MODEL.state_dict())

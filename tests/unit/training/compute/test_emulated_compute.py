@@ -18,15 +18,15 @@ from pushreduce.communication.runtime import emulated_host
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.research.training.compute.emulated_compute import EmulatedCompute
+from pushreduce.research.training.loop import TrainingLoop
+from pushreduce.research.training.model import initial_model
+from pushreduce.research.training.reporting.metrics import read_records
+from pushreduce.research.training.run_directory import RunDirectory
+from pushreduce.research.training.settings.optimizer import OptimizerSettings
+from pushreduce.research.training.settings.run import check, run_settings
+from pushreduce.research.training.settings.training import EmulationSettings, TrainingSettings
 from pushreduce.settings.section import SettingsError
-from pushreduce.training.compute.emulated_compute import EmulatedCompute
-from pushreduce.training.loop import TrainingLoop
-from pushreduce.training.model import initial_model
-from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.run_directory import RunDirectory
-from pushreduce.training.settings.optimizer import OptimizerSettings
-from pushreduce.training.settings.run import check, run_settings
-from pushreduce.training.settings.training import EmulationSettings, TrainingSettings
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.images.settings import ImageSettings
 from pushreduce.workloads.settings import DataSettings

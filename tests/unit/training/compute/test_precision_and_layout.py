@@ -13,11 +13,11 @@ from small_loop import SETTINGS, build
 
 from pushreduce import algorithms
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.compute.autocast import RoundedProducts
-from pushreduce.training.schedule import build_optimizer
-from pushreduce.training.settings.optimizer import OptimizerSettings
-from pushreduce.training.settings.run import check, run_settings
-from pushreduce.training.settings.training import EmulationSettings, TrainingSettings
+from pushreduce.research.training.compute.autocast import RoundedProducts
+from pushreduce.research.training.schedule import build_optimizer
+from pushreduce.research.training.settings.optimizer import OptimizerSettings
+from pushreduce.research.training.settings.run import check, run_settings
+from pushreduce.research.training.settings.training import EmulationSettings, TrainingSettings
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])

@@ -7,8 +7,8 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from pushreduce import torch_private
-from pushreduce.training.compute.autocast import autocast
-from pushreduce.training.compute.recasting import cast_weights_twice
+from pushreduce.research.training.compute.autocast import autocast
+from pushreduce.research.training.compute.recasting import cast_weights_twice
 
 WEIGHT_SHAPES = {(6, 3, 3, 3), (24, 24)}
 

@@ -14,9 +14,9 @@ from threaded_ranks import MemoryChannel
 
 from pushreduce.algorithms.auto.measurement import Link
 from pushreduce.communication.simulated.communicator import SimulatedCluster, SimulatedCommunicator
-from pushreduce.training.replication.copy_policy import CopyPolicy
-from pushreduce.training.replication.disks import Disks
-from pushreduce.training.settings.command_line import with_algorithm
+from pushreduce.research.training.replication.copy_policy import CopyPolicy
+from pushreduce.research.training.replication.disks import Disks
+from pushreduce.research.training.settings.command_line import with_algorithm
 
 ISOLOCO = CHOICES["adam"][0].options
 

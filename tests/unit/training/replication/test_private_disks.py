@@ -19,15 +19,15 @@ import pytest
 import torch
 from threaded_ranks import error_of, results_of
 
-from pushreduce.training import run_directory
-from pushreduce.training.checkpointing.checkpoint import Checkpoints, fingerprint
-from pushreduce.training.checkpointing.names import complete_checkpoints
-from pushreduce.training.replication import checkpoints as replicated
-from pushreduce.training.replication.checkpoints import ReplicatedCheckpoints
-from pushreduce.training.replication.saved_run import find_saved_run
-from pushreduce.training.run_directory import RunDirectory
-from pushreduce.training.settings.command_line import Request
-from pushreduce.training.settings.run import run_settings
+from pushreduce.research.training import run_directory
+from pushreduce.research.training.checkpointing.checkpoint import Checkpoints, fingerprint
+from pushreduce.research.training.checkpointing.names import complete_checkpoints
+from pushreduce.research.training.replication import checkpoints as replicated
+from pushreduce.research.training.replication.checkpoints import ReplicatedCheckpoints
+from pushreduce.research.training.replication.saved_run import find_saved_run
+from pushreduce.research.training.run_directory import RunDirectory
+from pushreduce.research.training.settings.command_line import Request
+from pushreduce.research.training.settings.run import run_settings
 
 FINGERPRINT = fingerprint({"weight": torch.zeros(50_000)})  # Each file takes several chunks.
 

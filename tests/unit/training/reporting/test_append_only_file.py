@@ -9,8 +9,8 @@ import pytest
 from full_disk import largest_file
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from pushreduce.training.reporting.append_only_file import AppendOnlyFile, disk_failure_handler
-from pushreduce.training.reporting.tensorboard_view import open_events
+from pushreduce.research.training.reporting.append_only_file import AppendOnlyFile, disk_failure_handler
+from pushreduce.research.training.reporting.tensorboard_view import open_events
 
 LINES = [f"line {number}\n".encode() for number in range(100)]
 

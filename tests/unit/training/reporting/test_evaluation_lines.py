@@ -8,10 +8,10 @@ import pytest
 from declared import DECLARED
 
 from pushreduce.algorithms.base.progress import Stats
-from pushreduce.training.reporting.metrics import MetricsRecord
-from pushreduce.training.reporting.view import RunView
-from pushreduce.training.run_directory import RunDirectory
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.training.reporting.metrics import MetricsRecord
+from pushreduce.research.training.reporting.view import RunView
+from pushreduce.research.training.run_directory import RunDirectory
+from pushreduce.research.training.settings.command_line import parse
 
 HOST = {"host": 0, "samples_per_second": 100.0, "share_of_samples": 0.5, "blocked_share": 0.0}
 EVALUATION = {

@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from pushreduce.training.reporting.intervals import format_interval, half_width_95
+from pushreduce.research.training.reporting.intervals import format_interval, half_width_95
 
 
 @pytest.mark.parametrize("num_values", [2, 5, 30])

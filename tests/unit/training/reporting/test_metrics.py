@@ -10,8 +10,8 @@ from declared import DECLARED, FIRST_RECORD
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pushreduce.training.reporting.metrics import MetricsRecord, Record, read_records
-from pushreduce.training.reporting.pending_losses import StepFacts
+from pushreduce.research.training.reporting.metrics import MetricsRecord, Record, read_records
+from pushreduce.research.training.reporting.pending_losses import StepFacts
 
 
 def add_step(record: MetricsRecord, step: int, loss: float = 0.5) -> Record:

@@ -5,8 +5,8 @@ from collections.abc import Callable
 
 from declared import DECLARED
 
-from pushreduce.training.reporting.metrics import Record
-from pushreduce.training.reporting.view import ProgressBar
+from pushreduce.research.training.reporting.metrics import Record
+from pushreduce.research.training.reporting.view import ProgressBar
 
 
 class Terminal(io.StringIO):

@@ -9,8 +9,8 @@ import pytest
 from small_loop import SETTINGS, build
 
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.reporting.straggler import Pace, PaceMeter, describe_straggler
-from pushreduce.training.settings.training import EmulationSettings, TrainingSettings
+from pushreduce.research.training.reporting.straggler import Pace, PaceMeter, describe_straggler
+from pushreduce.research.training.settings.training import EmulationSettings, TrainingSettings
 
 
 def pace(step_seconds: float, share_blocked: float = 0.0, num_steps: int = 100) -> Pace:

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from declared import FIRST_RECORD
 
-from pushreduce.training.reporting.metrics import Record
-from pushreduce.training.reporting.pooling import PHASES
-from pushreduce.training.reporting.summary import (
+from pushreduce.research.training.reporting.metrics import Record
+from pushreduce.research.training.reporting.pooling import PHASES
+from pushreduce.research.training.reporting.summary import (
     MAX_WARM_UP_STEPS,
     print_summary,
     read_summary,

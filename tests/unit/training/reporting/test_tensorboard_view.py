@@ -14,8 +14,8 @@ from tensorboard import plugin_util
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from tensorboard.plugins.custom_scalar.layout_pb2 import Layout
 
-from pushreduce.training.reporting.metrics import Record
-from pushreduce.training.reporting.tensorboard_view import TensorBoardView
+from pushreduce.research.training.reporting.metrics import Record
+from pushreduce.research.training.reporting.tensorboard_view import TensorBoardView
 from pushreduce.workloads.interface import ImageSamples, TextSamples
 
 TITLE = "true class and prediction"

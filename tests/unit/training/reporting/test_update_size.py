@@ -13,12 +13,12 @@ from small_loop import SETTINGS, build
 from pushreduce.algorithms.base.progress import Stats
 from pushreduce.algorithms.localsgd.algorithm import LocalSGD
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.reporting.update_size import UpdateSize, mean_norm
-from pushreduce.training.reporting.view import CONSENSUS_DISTANCE_LIMIT, RunView
-from pushreduce.training.run_directory import RunDirectory
-from pushreduce.training.settings.command_line import parse
-from pushreduce.training.settings.optimizer import OptimizerSettings
+from pushreduce.research.training.reporting.metrics import read_records
+from pushreduce.research.training.reporting.update_size import UpdateSize, mean_norm
+from pushreduce.research.training.reporting.view import CONSENSUS_DISTANCE_LIMIT, RunView
+from pushreduce.research.training.run_directory import RunDirectory
+from pushreduce.research.training.settings.command_line import parse
+from pushreduce.research.training.settings.optimizer import OptimizerSettings
 
 PLAIN_SGD = OptimizerSettings(
     base_lr=0.1, momentum=0.0, nesterov=False, weight_decay=0.0, schedule="constant"

@@ -13,8 +13,8 @@ from small_loop import SETTINGS, build
 from pushreduce.communication.runtime.accounting import Account, Costs, account_of
 from pushreduce.communication.runtime.waiting import WallClock
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.engine.optimizer import DistributedOptimizer
-from pushreduce.training.settings.training import EmulationSettings
+from pushreduce.optimizer.optimizer import DistributedOptimizer
+from pushreduce.research.training.settings.training import EmulationSettings
 
 
 def transfer(sender, receiver, num_bytes):

@@ -17,9 +17,9 @@ from pushreduce.communication.interface.agreement import AgreedError
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.automatic_choice import choose_algorithm
-from pushreduce.training.model import check_export_path, initial_model
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.training.automatic_choice import choose_algorithm
+from pushreduce.research.training.model import check_export_path, initial_model
+from pushreduce.research.training.settings.command_line import parse
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.batches import Request
 from pushreduce.workloads.fine_tuning import examples

@@ -11,9 +11,9 @@ from tiny_pretrained import save_chats, save_model
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training import memory
-from pushreduce.training.model import initial_model
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.training import memory
+from pushreduce.research.training.model import initial_model
+from pushreduce.research.training.settings.command_line import parse
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.batches import Request
 from pushreduce.workloads.fine_tuning import chunked_loss

@@ -10,7 +10,7 @@ import pytest
 from tiny_pretrained import save_model, save_rows
 from transformers import AutoTokenizer
 
-from pushreduce.training.settings.command_line import parse
+from pushreduce.research.training.settings.command_line import parse
 from pushreduce.workloads.components.csv_file import read_csv
 from pushreduce.workloads.fine_tuning.chats import read_chats
 from pushreduce.workloads.fine_tuning.examples import read_examples

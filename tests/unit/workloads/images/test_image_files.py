@@ -18,7 +18,7 @@ from scipy.io import savemat
 from torchvision.datasets.folder import pil_loader
 
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.model import check_model_files
+from pushreduce.research.training.model import check_model_files
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.images.encoded import decode
 from pushreduce.workloads.images.settings import ImageSettings

@@ -15,9 +15,9 @@ from small_loop import build
 
 from pushreduce import algorithms
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.settings.run import run_settings
-from pushreduce.training.settings.training import TrainingSettings
+from pushreduce.research.training.reporting.metrics import read_records
+from pushreduce.research.training.settings.run import run_settings
+from pushreduce.research.training.settings.training import TrainingSettings
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.interface import Workload
 from pushreduce.workloads.language.preparation import Documents, prepare

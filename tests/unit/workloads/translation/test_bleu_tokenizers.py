@@ -10,7 +10,7 @@ import sacrebleu
 from counting_aloud import write_corpus
 
 from pushreduce.cli import translate
-from pushreduce.training.evaluate import score
+from pushreduce.research.training.evaluate import score
 from pushreduce.workloads.settings import DataSettings
 from pushreduce.workloads.translation.bleu import choose_tokenizer
 from pushreduce.workloads.translation.corpus import open_corpus
@@ -54,7 +54,7 @@ def test_training_scores_chinese_as_sacrebleu_does(tmp_path, monkeypatch):
 def test_translate_scores_chinese_as_sacrebleu_does(tmp_path, monkeypatch, capsys):
     (tmp_path / "right").write_bytes(RIGHT.encode())
     translator = SimpleNamespace(target_language="zh", translate=lambda _: [SAID])
-    monkeypatch.setattr("pushreduce.training.translator.Translator", lambda *_: translator)
+    monkeypatch.setattr("pushreduce.research.training.translator.Translator", lambda *_: translator)
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BufferedReader(io.BytesIO(b"text\n"))))
     monkeypatch.setattr(sys, "argv", ["translate", "run", "--reference", str(tmp_path / "right")])
     translate.main()

@@ -18,8 +18,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pushreduce.cli.prepare_translation import main
+from pushreduce.research.training.settings.command_line import parse
 from pushreduce.settings.section import SettingsError
-from pushreduce.training.settings.command_line import parse
 from pushreduce.workloads.components.vocabulary import train_vocabulary
 from pushreduce.workloads.translation.corpus import Corpus, open_corpus
 from pushreduce.workloads.translation.text import read_lines

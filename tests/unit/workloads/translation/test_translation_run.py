@@ -21,14 +21,14 @@ from pushreduce.cli import translate
 from pushreduce.communication.interface.agreement import AgreedError
 from pushreduce.communication.runtime.environment import describe_process
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.training.model import load_model
-from pushreduce.training.rank_setup import run_rank
-from pushreduce.training.reporting.metrics import read_records
-from pushreduce.training.settings.command_line import parse
-from pushreduce.training.settings.optimizer import OptimizerSettings
-from pushreduce.training.settings.run import Settings, check, run_settings
-from pushreduce.training.settings.training import TrainingSettings
-from pushreduce.training.translator import Translator, cut
+from pushreduce.research.training.model import load_model
+from pushreduce.research.training.rank_setup import run_rank
+from pushreduce.research.training.reporting.metrics import read_records
+from pushreduce.research.training.settings.command_line import parse
+from pushreduce.research.training.settings.optimizer import OptimizerSettings
+from pushreduce.research.training.settings.run import Settings, check, run_settings
+from pushreduce.research.training.settings.training import TrainingSettings
+from pushreduce.research.training.translator import Translator, cut
 from pushreduce.workloads import build_workload
 from pushreduce.workloads.components.vocabulary import Vocabulary
 from pushreduce.workloads.settings import DataSettings
@@ -179,7 +179,7 @@ def test_a_translation_is_one_line_whatever_the_model_says(run, monkeypatch, cap
     line_feed, letter = (4 + ord(character) for character in "\nx")
     found = beam_search.Hypothesis([letter, line_feed, letter], 0.0)
     monkeypatch.setattr(
-        "pushreduce.training.translator.beam_search", lambda _, source, **__: [found] * len(source)
+        "pushreduce.research.training.translator.beam_search", lambda _, source, **__: [found] * len(source)
     )
     run_translate(monkeypatch, run, text="one\ntwo")
     assert capfdbinary.readouterr().out == b"x x\n" * 2

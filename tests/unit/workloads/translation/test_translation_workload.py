@@ -11,7 +11,7 @@ import sacrebleu
 import torch
 from counting_aloud import write_corpus
 
-from pushreduce.training.evaluate import score
+from pushreduce.research.training.evaluate import score
 from pushreduce.workloads.components.vocabulary import PADDING
 from pushreduce.workloads.settings import DataSettings
 from pushreduce.workloads.translation.batches import batch_by_length

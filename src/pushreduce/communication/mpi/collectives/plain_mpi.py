@@ -1,7 +1,7 @@
 """Times plain MPI calls and shared-memory sums, the layer below the communicator, for `pushreduce calibrate`.
 
-`simulation/measurement.py` chooses the sizes, time budgets and repetitions. Messages and sums use mpi4py's upper-case
-(buffer) calls, because a mailbox may be open. `rma/push_sum_window.py` explains why that matters.
+`research/simulation/measurement.py` chooses the sizes, time budgets and repetitions. Messages and sums use mpi4py's
+upper-case (buffer) calls, because a mailbox may be open. `rma/push_sum_window.py` explains why that matters.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _NUM_SUMS = 20
 
 
 class PlainMPI:
-    """Implements `LowLevelTimers` of `simulation/measurement.py`. The constructor is collective."""
+    """Implements `LowLevelTimers` of `research/simulation/measurement.py`. The constructor is collective."""
 
     def __init__(self, communicator: Communicator) -> None:
         self._communicator = communicator

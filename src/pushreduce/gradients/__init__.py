@@ -1,0 +1,1 @@
+"""Averages the gradients of all ranks in every step."""

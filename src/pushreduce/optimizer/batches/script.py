@@ -1,0 +1,318 @@
+"""Chooses the `BatchDivider` for a script, and times the steps that it takes.
+
+`worker.live` is set under `join`, where hosts come and go. `worker.has_sampler` says whether one of pushreduce's
+samplers or a prepared loader supplies its batches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from pushreduce.algorithms.auto.explanation import since_resuming
+from pushreduce.algorithms.auto.facts import Job
+from pushreduce.algorithms.worker.direct import can_send_directly
+from pushreduce.communication.interface.agreement import agree, build_on_all
+from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.launch import has_agent
+from pushreduce.communication.runtime.notices import say_above_bars
+from pushreduce.optimizer import joining
+from pushreduce.optimizer.batches.divided_script import DividedScript
+from pushreduce.optimizer.batches.divider import BatchDivider
+from pushreduce.optimizer.batches.loader import batch_size_of, describe_loader, reads_whole_batches
+from pushreduce.optimizer.batches.loop.divided_loader import CollatingLoader, DividedLoader
+from pushreduce.optimizer.batches.loop.divided_loop import DividedLoop, whole_number
+from pushreduce.optimizer.batches.micro_batches import DividedMicroBatches
+from pushreduce.optimizer.batches.queued_loop import QueuedLoop
+from pushreduce.optimizer.batches.unequal_speeds import EqualStepsNotice
+from pushreduce.optimizer.choice.automatic_choice import AutomaticChoice
+from pushreduce.optimizer.guards.schedule import ScheduleCheck
+from pushreduce.optimizer.guards.worker import GuardedWorker
+from pushreduce.optimizer.resuming.part import StateKeeper
+from pushreduce.optimizer.speed.meter import SpeedMeter
+from pushreduce.optimizer.speed.step_clock import StepClock, steps_in_state
+from pushreduce.optimizer.speed.widths import report_width
+
+
+class _OwnBatches(BatchDivider):
+    """The divider of a script that draws its batches itself, or from a `SharedBatchSampler`.
+
+    Args:
+        is_divided: Whether the script has passed `divide_batches=True`. This divider can then take a step only on a
+            host that has joined with a sampler. In all other cases, another divider must replace it first.
+    """
+
+    def __init__(self, optimizer: Any, worker: GuardedWorker, *, is_divided: bool) -> None:
+        self._optimizer = optimizer
+        self._worker = worker
+        self._is_divided = is_divided
+
+    def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
+        """Takes the worker's step, and warns if hosts with `join` seem to train on the same data.
+
+        If the worker gets None for the samples, it takes part in the step without a gradient.
+
+        Raises:
+            UsageError: If the script has passed `divide_batches=True`, but nothing divides its batches. With
+                that option, also if `num_samples` is missing or has a fraction.
+        """
+        if self._is_divided and not (self._worker.live and self._worker.has_sampler):
+            raise UsageError(
+                "this optimizer is to divide batches, but has none: give the loader to its prepare(). One loader "
+                "cannot serve two such optimizers: wrap a list of both in one"
+            )
+        if self._is_divided:
+            num_samples = whole_number(num_samples) or None
+        elif self._worker.equal_samples is not None:
+            # Another optimizer's loop has weighed the loss already, so all ranks must count equally in this step.
+            # That loop sets `equal_samples` anew for each step.
+            num_samples = self._worker.equal_samples
+            self._worker.equal_samples = None
+        elif num_samples is None:
+            num_samples = self._optimizer.samples_per_step
+        self._worker.step(num_samples if is_usable else None)
+        joining.warn_of_same_data(self._worker)
+
+
+class ScriptBatches:
+    """The side of a `DistributedOptimizer` that concerns its batches. The methods that set a divider are collective.
+
+    At first, `divider` leaves the batches to the script. These methods replace it:
+
+    - `prepare` sets a `QueuedLoop` if the ranks take unequal steps, and otherwise a `DividedLoop`.
+    - `divide_in_loop` sets a `DividedLoop`, also for a sampler.
+    - `divide_micro_batches` sets a `DividedMicroBatches`, for a trainer.
+    - `follow_ddp` sets the divider of a DDP script.
+
+    Args:
+        keeper: Saves and loads the optimizer's state, and holds the worker.
+        automatic: The object that chooses for `auto`, `forecast` or `streaming`, or None under other algorithms.
+        is_announced: Whether the script has passed `divide_batches=True`.
+        has_own_pace: Whether it has asked for unequal steps.
+        meter: The meter of the optimizer's earlier steps, if DDP has taken some.
+    """
+
+    def __init__(
+        self,
+        optimizer: Optimizer,
+        keeper: StateKeeper,
+        automatic: AutomaticChoice | None,
+        *,
+        is_announced: bool,
+        has_own_pace: bool,
+        meter: SpeedMeter | None = None,
+    ) -> None:
+        self._optimizer = optimizer
+        self._keeper = keeper
+        self._worker = worker = keeper.worker
+        self._automatic = automatic
+        self.is_announced = is_announced
+        self._has_own_pace = has_own_pace
+        device = worker.algorithm.parameters.device
+        self._clock = meter.clock if meter else StepClock(worker.coordinator.stopwatch, device)
+        self._is_resumed = False
+        self._meter = meter or self._new_meter()
+        self._notice = EqualStepsNotice(worker, self._clock, is_automatic=automatic is not None)
+        """The notice that tells the user how much time equal batches waste on ranks of unequal speeds."""
+        self.divider: BatchDivider = _OwnBatches(optimizer, worker, is_divided=is_announced)
+        self.schedule_check: ScheduleCheck | None = None
+        """The check that warns if ranks with unequal steps let the learning rate follow their own steps."""
+        worker.at_drain = self._at_drain
+
+    def _new_meter(self) -> SpeedMeter | None:
+        """Returns a meter if the speed of fixed ranks is to be reported. It is collective."""
+        coordinator = self._worker.coordinator
+        is_wanted = self._automatic is not None or has_agent()
+        if not (is_wanted and self._worker.live is None and can_send_directly(coordinator.communicator)):
+            return None
+        meter = SpeedMeter(coordinator, self._clock)
+        if self._automatic is None:
+            meter.begin_named_algorithm()
+        return meter
+
+    @property
+    def are_divided(self) -> bool:
+        """Whether the ranks divide each batch, or the script has announced that they will."""
+        return self.is_announced or isinstance(self.divider, DividedScript)
+
+    @property
+    def has_divider(self) -> bool:
+        """Whether pushreduce gives the ranks their batches."""
+        return self.are_divided or self._worker.has_sampler
+
+    def prepare(
+        self, loader: DataLoader[Any], schedulers: Sequence[Any], epochs: int | None
+    ) -> tuple[Any, ...]:
+        """Sets the divider for a loader, and returns the loader and the schedulers that the script must use.
+
+        It raises UsageError if the arguments are unsuitable, or if the ranks' loaders or epochs differ. See
+        `DistributedOptimizer.prepare` for the arguments.
+        """
+        worker = self._worker
+        worker.refuse_closed()
+        worker.coordinator.barrier("prepare()")
+        ranks = worker.coordinator.communicator
+        # `agree` returns all ranks' results, and raises on all ranks if one of them refuses its arguments.
+        facts_of_first, *facts_of_others = agree(ranks, lambda: self._describe(loader, schedulers, epochs))
+        for name, value in facts_of_first.items():
+            if any(other_facts[name] != value for other_facts in facts_of_others):
+                raise UsageError(
+                    f"{name} differs between the ranks: give all the same loader of one machine, with all the data, "
+                    "split with the same seed, or leave out prepare() if each rank has data of its own"
+                )
+        if self._has_own_pace:
+            queued = build_on_all(
+                ranks, lambda: QueuedLoop(loader, self._keeper, self.global_samples, epochs)
+            )
+            self.divider = queued
+            self.schedule_check = queued.schedule_check
+            worker.has_sampler = True
+            # A `QueuedLoop` is both divider and loader. `follow` ties a scheduler to the whole job's progress.
+            return queued, *(
+                None if scheduler is None else queued.follow(scheduler) for scheduler in schedulers
+            )
+        loop = self.divider
+        if not isinstance(loop, DividedLoop):  # A further loader shares the loop of the first.
+            loop = self.divide_in_loop(batch_size_of(loader), has_loader=True)
+        # The loop repairs the schedulers' positions if the script skips a step on some ranks only.
+        loop.skipped.add_schedulers(schedulers)
+        # A `DividedLoader` loads only this rank's samples. A `CollatingLoader` reads all and keeps some.
+        loader_class = CollatingLoader if reads_whole_batches(loader) else DividedLoader
+        # `share_metric` makes a `ReduceLROnPlateau` decide alike on all ranks, and leaves others as they are.
+        return loader_class(loader, loop), *map(loop.share_metric, schedulers)
+
+    def _describe(self, loader: object, schedulers: Sequence[Any], epochs: int | None) -> dict[str, object]:
+        """Returns the facts about `prepare`'s arguments that must be the same on all ranks.
+
+        It raises UsageError if an argument is unsuitable, or if the optimizer cannot take another loader.
+        """
+        facts = describe_loader(loader)
+        for scheduler in schedulers:
+            is_scheduler = hasattr(scheduler, "step") and not isinstance(scheduler, Optimizer)
+            if scheduler is not None and not is_scheduler:
+                raise UsageError(
+                    f"prepare() takes the training loader and its schedulers, but got a {type(scheduler).__name__} "
+                    "too: leave that out"
+                )
+        if epochs is not None and not (isinstance(epochs, int) and epochs >= 1):
+            raise UsageError(f"prepare() got {epochs=}: it must be a whole number of at least 1")
+        takes_more_loaders = isinstance(self.divider, DividedLoop) and self.divider.has_loader
+        if self._worker.has_sampler and not takes_more_loaders:
+            raise UsageError(
+                "the optimizer has its batches already: iterate over the same loader in every epoch"
+            )
+        return {**facts, "epochs": epochs}
+
+    def divide_in_loop(self, batch_size: int, *, has_loader: bool) -> DividedLoop:
+        """Makes the ranks divide the batches of the script's own loop, which come from a loader or else a sampler."""
+        if self._automatic is not None:
+            self._automatic.divide_batches(self._worker)
+        self.divider = loop = DividedLoop(
+            self._worker,
+            self._clock,
+            self._automatic,
+            self._optimizer,
+            batch_size,
+            has_loader=has_loader,
+            # A strict loop raises an error, and not a warning, for a loss that it cannot weigh.
+            is_strict=not self.is_announced,
+        )
+        self._worker.has_sampler = True
+        return loop
+
+    def divide_micro_batches(self, count: int) -> DividedMicroBatches:
+        """Divides the `count` micro-batches of each step. The optimizer needs `divide_batches=True`."""
+        self.divider = divider = DividedMicroBatches(self._worker, self._clock, self._automatic, count)
+        return divider
+
+    def follow_ddp(self, divider: BatchDivider) -> None:
+        """Leaves each rank the batches that a DDP script gives it."""
+        self.divider = divider
+        self._notice.follow_ddp()
+
+    def global_samples(self) -> int:
+        """Returns the samples that all ranks have trained on.
+
+        A script that reads them may compute its learning rate from them, so `schedule_check` then allows a
+        change of that rate.
+        """
+        if self.schedule_check is not None:
+            self.schedule_check.note_reading()
+        # A loaded state waits in `loaded` until the algorithm takes it over.
+        loaded = self._worker.loaded
+        if loaded is None or loaded.samples is None:
+            return self._worker.algorithm.progress.samples
+        return loaded.samples
+
+    def step(self, num_samples: int | None, *, is_usable: bool) -> None:
+        """Takes a step through the divider, times it, and gives the choice a chance to change the algorithm."""
+        self._worker.refuse_closed()
+        if self.schedule_check is not None:
+            self.schedule_check.before_step()
+        if not self._clock.num_steps:
+            self._clock.num_earlier_steps = self._clock.num_earlier_steps or steps_in_state(self._optimizer)
+            loaded = self._worker.loaded
+            self._is_resumed = bool(self._clock.num_earlier_steps or (loaded and loaded.samples))
+            if self._automatic is not None:
+                self._automatic.is_resumed = self._is_resumed
+        with self._worker.keeping_books():
+            if self._automatic is not None and not self._automatic.is_final:
+                self._automatic.end_passes()
+            self.divider.take_step(num_samples, is_usable=is_usable)
+        # A choice is made by these times, which arrive a step or two late unless the clock waits for the GPU.
+        awaits_choice = self._automatic is not None and not self._automatic.is_final
+        self._clock.end_step(waits_for_gpu=awaits_choice, num_samples=float(num_samples or 1))
+        with self._worker.keeping_books():
+            self.divider.after_step()
+            self._report_speed()
+            if self._automatic is not None:
+                self._automatic.after_step(self._worker, self._clock)
+        if self._meter is not None:
+            self._worker.utilisation.speed_up = self._meter.speed_up
+        if self.schedule_check is not None:
+            self.schedule_check.after_step()
+
+    def _say_width(self, line: str) -> None:
+        say_above_bars(f"pushreduce: {since_resuming(line) if self._is_resumed else line}")
+
+    def _report_speed(self) -> None:
+        """Gives the meter a step, and tells it and the user of a new width or choice."""
+        automatic = self._automatic
+        is_new_width = (automatic is None or automatic.is_final) and report_width(
+            self._worker.algorithm, self._job, self._say_width
+        )
+        if is_new_width and automatic is not None:
+            automatic.has_named_model = True
+        if self._meter is None:
+            return
+        if is_new_width:
+            self._meter.begin_choice()
+        if automatic is not None:
+            automatic.tell(self._meter)
+        if not self._worker.has_dropped_step:  # The other ranks have lost such a step in a restart.
+            self._meter.after_step()
+
+    @property
+    def _job(self) -> Job | None:
+        """What is known of the job whose batches the ranks divide, if they do."""
+        if self._automatic is not None:
+            return self._automatic.job
+        if isinstance(self.divider, DividedScript):
+            return Job(differences=tuple(self.divider.differences))
+        return None
+
+    def _at_drain(self) -> None:
+        """Runs on all ranks at the end of every drain."""
+        if not self.are_divided:
+            self._notice.at_drain()
+        if self.schedule_check is not None:
+            # All ranks are at the same point here, so the script may change its learning rate.
+            self.schedule_check.allow_change()
+        self.divider.at_drain()
+        if self._meter is not None:
+            self._meter.at_drain()
+        if self._automatic is not None:
+            self._automatic.at_drain()
