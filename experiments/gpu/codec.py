@@ -16,7 +16,7 @@ import torch
 from experiments.gpu import jobs
 from experiments.harness import own_results
 from experiments.harness.table_files import markdown_table, write_table
-from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
+from pushreduce.compression.bucket_layout import split_into_buckets
 from pushreduce.compression.factored.codec import FactoredFormat
 
 HERE = Path(__file__).parent

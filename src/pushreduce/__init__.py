@@ -1,8 +1,9 @@
 """Trains one PyTorch model on several machines whose network is slower than their accelerators.
 
-To use it in your own training loop, call `init()` and wrap your optimizer in a `DistributedOptimizer`. The names
+A training loop needs either a `DividedStep` or a `DistributedOptimizer`. The names
 below are imported on first use, so `import pushreduce` is fast and does not start MPI.
 
+- `DividedStep` computes one machine's gradient on all ranks, and leaves your optimizer as it is.
 - `init`, `rank`, `size`, `local_rank` and `local_size` start the ranks and identify this process.
 - `DistributedOptimizer` wraps a torch optimizer and synchronises the model with the algorithm that you choose.
   Its `prepare` gives each rank its part of one machine's batches.
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from pushreduce.algorithms.families.neighbour_averaging import NeighbourAveraging
     from pushreduce.gradients.hooks.compression_hook import CompressionState, compression_hook
     from pushreduce.gradients.hooks.trainer_hook import compress_gradients
+    from pushreduce.gradients.step import DividedStep
     from pushreduce.integrations.horovod_style import (
         Average,
         Max,
@@ -80,6 +82,7 @@ __all__ = [
     "CompressionState",
     "DistributedOptimizer",
     "DividedBatchSampler",
+    "DividedStep",
     "GraphSettings",
     "Max",
     "Min",
@@ -113,6 +116,7 @@ _MODULES = {
     "CompressionState": "gradients.hooks.compression_hook",
     "DistributedOptimizer": "optimizer.optimizer",
     "DividedBatchSampler": "optimizer.divided_sampler",
+    "DividedStep": "gradients.step",
     "GraphSettings": "algorithms.base.shared_settings",
     "NeighbourAveraging": "algorithms.families.neighbour_averaging",
     "SharedBatchSampler": "optimizer.sampler",

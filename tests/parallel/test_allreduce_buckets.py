@@ -13,12 +13,12 @@ from torch.utils.checkpoint import checkpoint
 import pushreduce
 from pushreduce import DistributedOptimizer
 from pushreduce.algorithms.allreduce import oracle
-from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.algorithms.oracles import global_view
 from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.compression.bucket_layout import split_into_buckets
 
 WIDTH, MEGABYTE = 64, 1 << 20
 FORMATS = ["bfloat16", "float16", "8bit", "4bit", "2bit:hadamard", "1bit", "topk:0.1", "lowrank:2"]

@@ -66,6 +66,13 @@ def distributed_optimizer_in(optimizer: object) -> DistributedOptimizer | None:
     return optimizer if isinstance(optimizer, DistributedOptimizer) else None
 
 
+def without_accelerate(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
+    """Returns the optimizer inside the wrappers that Accelerate has left on it in an earlier training."""
+    while type(optimizer).__name__ == "AcceleratedOptimizer":
+        optimizer = vars(optimizer)["optimizer"]
+    return optimizer
+
+
 def check_accelerator(accelerator: Accelerator, num_ranks: int) -> None:
     """Raises UsageError if the accelerator shards the model, or sees fewer than `num_ranks` and is not meant to."""
     sharding = _SHARDING.get(accelerator.distributed_type.name)

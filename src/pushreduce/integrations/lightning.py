@@ -251,7 +251,7 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         super().setup(trainer)
         if not self._is_fitting:  # The optimizers of an earlier fit are closed.
             return
-        self._running = []
+        self.synchronisers = []
         self.follow_optimizers(trainer)  # This wraps the optimizers, and lists them in `_running`.
         was_given_divide_batches = any(optimizer.batches.is_announced for optimizer in self._running)
         if was_given_divide_batches:

@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.gradients.named_algorithm import Synchroniser, stepped_by
 from pushreduce.integrations.sync_points import VALIDATION, SyncPoints
 from pushreduce.integrations.unsupported import refuse_in_trainer
 from pushreduce.optimizer import process
@@ -46,8 +47,13 @@ class ConsensusStrategy(_Strategy):
         super().__init__(**keywords)
         self._is_fitting = False
         self._has_failed = False
-        self._running: list[DistributedOptimizer] = []
+        self.synchronisers: list[Synchroniser] = []
+        """What keeps the ranks' models together, for each optimizer that `follow_optimizers` has left."""
+
+    @property
+    def _running(self) -> list[Any]:
         """The optimizers as `follow_optimizers` has left them. `optimizers` differs if a hook has replaced one."""
+        return list(map(stepped_by, self.synchronisers))
 
     @cached_property
     def _sync_points(self) -> SyncPoints:
@@ -70,25 +76,32 @@ class ConsensusStrategy(_Strategy):
         """
         if self.optimizers == self._running:
             return
-        for optimizer in self._running:
-            if optimizer not in self.optimizers and not optimizer.is_closed:
-                optimizer.finish()  # This completes the communication that is in flight.
-                # A new optimizer starts from the weights of rank 0. Those become the mean of all ranks'
-                # weights first, so that the progress of the other ranks is not lost.
-                move_to_consensus(optimizer.algorithm)
-                optimizer.close()
-        self._running = [
-            optimizer if optimizer in self._running else self._wrap(optimizer)
-            for optimizer in self.optimizers
-        ]
-        for optimizer in self._running:
-            refuse_in_trainer(optimizer.state_keeper.worker)  # It raises for a sharded model, and for `join`.
-        # The trainer gets a copy, so that the comparison above notices if a hook edits that list in place.
-        self.optimizers = list(self._running)
-        self._sync_points = SyncPoints(process.own_communicator(), self._running, trainer.callbacks)
-        self._let_lightning_unscale()
+        by_optimizer = dict(zip(map(id, self._running), self.synchronisers, strict=True))
+        for synchroniser in self.synchronisers:
+            if stepped_by(synchroniser) not in self.optimizers and not synchroniser.is_closed:
+                if isinstance(synchroniser, DistributedOptimizer):
+                    synchroniser.finish()  # This completes the communication that is in flight.
+                    # A new optimizer starts from the weights of rank 0. Those become the mean of all ranks'
+                    # weights first, so that the progress of the other ranks is not lost.
+                    move_to_consensus(synchroniser.algorithm)
+                synchroniser.close()
+        self.continue_with([by_optimizer.get(id(each)) or self._wrap(each) for each in self.optimizers])
 
-    def _wrap(self, optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
+    def continue_with(self, synchronisers: list[Synchroniser]) -> None:
+        """Makes the trainer step the optimizers of these synchronisers."""
+        self.synchronisers = synchronisers
+        wrappers = [each for each in synchronisers if isinstance(each, DistributedOptimizer)]
+        for wrapper in wrappers:
+            refuse_in_trainer(wrapper.state_keeper.worker)  # It raises for a sharded model, and for `join`.
+            # LearningRateMonitor names its metrics after the class of this attribute.
+            vars(wrapper).setdefault("optimizer", wrapper.wrapped)
+        # The trainer gets a list of its own, so that `follow_optimizers` notices if a hook edits that in place.
+        self.optimizers = self._running
+        callbacks = self.lightning_module.trainer.callbacks
+        self._sync_points = SyncPoints(process.own_communicator(), synchronisers, callbacks)
+        self._let_lightning_unscale(wrappers)
+
+    def _wrap(self, optimizer: torch.optim.Optimizer) -> Synchroniser:
         """Returns a `DistributedOptimizer` around the optimizer, or the optimizer if it is one already.
 
         In the latter case, it raises UsageError if the strategy has arguments, which would be ignored.
@@ -100,24 +113,19 @@ class ConsensusStrategy(_Strategy):
                     "optimizer from configure_optimizers"
                 )
             return optimizer
-        wrapper = DistributedOptimizer(
-            optimizer, self.lightning_module, worker=self._worker, **self._arguments
-        )
-        # LearningRateMonitor names its metrics after the class of this attribute.
-        vars(wrapper)["optimizer"] = optimizer
-        return wrapper
+        return DistributedOptimizer(optimizer, self.lightning_module, worker=self._worker, **self._arguments)
 
-    def _let_lightning_unscale(self) -> None:
+    def _let_lightning_unscale(self, wrappers: list[DistributedOptimizer]) -> None:
         """Lets Lightning unscale and clip the gradients under mixed precision.
 
         A `DistributedOptimizer` may claim to handle loss scaling itself, so that a `GradScaler` calls its `step` even
         after an overflow. Lightning refuses to clip for such an optimizer. `trainer_unscales` therefore withdraws the
         claim, except during the scaler's `step`.
         """
-        for optimizer in self.optimizers:
+        for optimizer in wrappers:
             optimizer.trainer_unscales = True
         scaler = getattr(self.precision_plugin, "scaler", None)
-        if scaler is None:
+        if scaler is None or not wrappers:
             return
 
         def step(optimizer: Any, *arguments: Any, **keywords: Any) -> Any:
@@ -193,8 +201,8 @@ class ConsensusStrategy(_Strategy):
         """Closes the optimizers of a fit, which is collective, unless the fit has failed."""
         # After a failure, the other ranks would not take part in `close()`.
         if self._is_fitting and not self._has_failed:
-            for optimizer in self._running:
-                optimizer.close()
+            for synchroniser in self.synchronisers:
+                synchroniser.close()
         self._is_fitting = False
         # Later runs must not use this fit's optimizers. No messages are in flight at this point.
         self._sync_points = SyncPoints(process.own_communicator())

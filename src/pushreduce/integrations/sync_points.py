@@ -23,6 +23,7 @@ from pushreduce.algorithms.worker.coordinator import coordinator_of, without_aut
 from pushreduce.communication.interface.broadcast import broadcast_tensors
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import CoordinationError
+from pushreduce.gradients.named_algorithm import Synchroniser
 from pushreduce.optimizer.model_state.extra_state import share_extra_state
 from pushreduce.optimizer.optimizer import DistributedOptimizer
 
@@ -59,7 +60,7 @@ class SyncPoints:
 
     Args:
         communicator: Connects the ranks.
-        optimizers: The optimizers of the trainer's model, in the same order on all ranks.
+        synchronisers: What keeps the ranks' models together, in the same order on all ranks.
         callbacks: The trainer's callbacks. If they keep averages of the weights (EMA, SWA), all ranks get the
             averages of rank 0 whenever the consensus model is loaded.
     """
@@ -67,11 +68,12 @@ class SyncPoints:
     def __init__(
         self,
         communicator: Communicator,
-        optimizers: Sequence[DistributedOptimizer] = (),
+        synchronisers: Sequence[Synchroniser] = (),
         callbacks: Sequence[object] = (),
     ) -> None:
         self.communicator = communicator
-        self._optimizers = optimizers
+        self._synchronisers = synchronisers
+        self._optimizers = [each for each in synchronisers if isinstance(each, DistributedOptimizer)]
         self._callbacks = callbacks
         self._consensus: ExitStack | None = None
         """The optimizers' open `consensus()` contexts, or None while this rank's own weights are loaded."""
@@ -184,8 +186,8 @@ class SyncPoints:
         if self._consensus is not None:
             return
         self._consensus = ExitStack()
-        for optimizer in self._optimizers:
-            self._consensus.enter_context(optimizer.consensus(*self._callbacks))
+        for synchroniser in self._synchronisers:
+            self._consensus.enter_context(synchroniser.consensus(*self._callbacks))
 
     def leave_consensus(self) -> None:
         """Restores this rank's own model if the consensus model is in place. It does not communicate."""

@@ -34,11 +34,14 @@ from pushreduce import algorithms
 from pushreduce.algorithms.worker.coordinator import coordinator_of
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpus
+from pushreduce.gradients.mean_gradient import MeanGradient
+from pushreduce.gradients.named_algorithm import Synchroniser, stepped_by, synchroniser_for
 from pushreduce.integrations.accelerate import (
     check_accelerator,
     distributed_optimizer_in,
     hide_other_ranks,
     with_own_data,
+    without_accelerate,
 )
 from pushreduce.integrations.sync_points import SyncPoints
 from pushreduce.integrations.transformers_trainer.divided_trainer import DividedTrainer
@@ -55,6 +58,7 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
     """Makes `trainer.train()` use a pushreduce algorithm instead of DDP. All ranks must call it.
 
     Each call of `train()` wraps the trainer's optimizer in a `DistributedOptimizer`, and closes it when training ends.
+    With `divide_batches=True`, "auto" and "allreduce" leave the optimizer plain, and take the steps of `DividedStep`.
     This function also adds a `PushReduceCallback` if the trainer has none.
 
     Args:
@@ -88,7 +92,6 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
         # have their own data, ours reads them in the same event, so it must run after that.
         trainer.callback_handler.callbacks.insert(1, callback)
     callback.closes_optimizer = True
-    previous: DistributedOptimizer | None = None  # The wrapper that `create_optimizer` has made last.
 
     num_ranks = trainer.accelerator.num_processes
     is_streaming_at_own_pace = algorithm in algorithms.SELF_CHOOSING and settings.get("pace") == "own"
@@ -96,56 +99,38 @@ def distribute(trainer: Trainer, algorithm: str = algorithms.DEFAULT, **settings
     can_divide = trainer.accelerator not in with_own_data and settings.get("join") is None
     divides = can_divide and (is_told_to_divide or is_streaming_at_own_pace)
 
-    def wrap(optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
-        """Returns the `DistributedOptimizer` around the trainer's plain optimizer."""
+    def synchronise(optimizer: torch.optim.Optimizer) -> Synchroniser:
         if divides and num_ranks > 1:
-            num_micro_batches = trainer.args.gradient_accumulation_steps * num_ranks
-            return _dividing_optimizer(optimizer, trainer.model, num_micro_batches, algorithm, **settings)
+            return synchroniser_for(trainer.model, optimizer, process.own_communicator(), algorithm, settings)
         return DistributedOptimizer(optimizer, trainer.model, algorithm, **settings)
 
     def create_optimizer(
         create: Callable[..., Any], *arguments: Any, **keywords: Any
     ) -> torch.optim.Optimizer:
-        """Runs the trainer's `create_optimizer`, and wraps the result unless it is distributed already.
+        """Runs the trainer's `create_optimizer`, and connects the result to the other ranks unless that is done.
 
         If the trainer still has the closed wrapper of an earlier `train()`, its plain optimizer is wrapped anew.
         """
-        nonlocal previous
-        if (
-            previous is not None
-            and previous.is_closed
-            and distributed_optimizer_in(trainer.optimizer) is previous
-        ):
+        previous = callback.synchroniser
+        is_last_wrapper = previous is not None and distributed_optimizer_in(trainer.optimizer) is previous
+        if isinstance(previous, DistributedOptimizer) and previous.is_closed and is_last_wrapper:
             trainer.optimizer = previous.wrapped
         create(*arguments, **keywords)
         if distributed_optimizer_in(trainer.optimizer) is None:
             if previous is not None:  # It is still open if its `train()` has not reached the end.
                 previous.close()
-            previous = wrap(trainer.optimizer)
-            trainer.optimizer = previous
+            callback.synchroniser = synchronise(without_accelerate(trainer.optimizer))
+            trainer.optimizer = stepped_by(callback.synchroniser)
         return trainer.optimizer
 
     def run_divided_loop(run_loop: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         """Runs the trainer's loop so that the ranks divide the micro-batches of each step among them."""
-        with DividedTrainer(trainer, keywords.get("resume_from_checkpoint")).installed():
+        with DividedTrainer(trainer, keywords.get("resume_from_checkpoint"), callback).installed():
             return run_loop(*arguments, **keywords)
 
     stages_of(trainer).add("set-up", create_optimizer=create_optimizer)
     if divides:
         stages_of(trainer).add("set-up", _inner_training_loop=run_divided_loop)
-
-
-def _dividing_optimizer(
-    plain: torch.optim.Optimizer,
-    model: torch.nn.Module,
-    num_micro_batches: int,
-    algorithm: str,
-    **settings: Any,
-) -> DistributedOptimizer:
-    """Returns a `DistributedOptimizer` whose ranks divide the `num_micro_batches` of each step among them."""
-    optimizer = DistributedOptimizer(plain, model, algorithm, divide_batches=True, **settings)
-    optimizer.batches.divide_micro_batches(num_micro_batches)
-    return optimizer
 
 
 class TrainingArguments(transformers.TrainingArguments):
@@ -210,6 +195,8 @@ class PushReduceCallback(transformers.TrainerCallback):
     def __init__(self) -> None:
         self.closes_optimizer = False
         """Whether the callback closes the optimizer after training. It does so for one that `distribute` creates."""
+        self.synchroniser: Synchroniser | None = None
+        """What keeps the ranks' models together in the latest `train()`, if pushreduce has created that."""
         self._trainer: Any = None
         self._run: _Run | None = None
         """The state of the running `train()`, or None outside it."""
@@ -253,6 +240,14 @@ class PushReduceCallback(transformers.TrainerCallback):
         callbacks.remove(self)
         callbacks.insert(0, self)  # Loggers that upload the final model must run later.
 
+    def continue_with(self, successor: DistributedOptimizer) -> None:
+        """Makes the trainer step this wrapper of its plain optimizer, from the present step on."""
+        accelerated = self._trainer.optimizer
+        # Accelerate's wrapper keeps the bound `step` of what it wraps, so it must be set up again.
+        type(accelerated).__init__(accelerated, successor, device_placement=False, scaler=accelerated.scaler)
+        self.synchroniser = successor
+        self._run = _Run(self._trainer, successor)
+
     def _during_run(self, around: Callable[[_Run, Callable[[], Any]], Any]) -> Handler:
         """Returns a handler that runs `around(run, call)` during `train()`, and only the wrapped method otherwise."""
 
@@ -264,13 +259,13 @@ class PushReduceCallback(transformers.TrainerCallback):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Creates the state of this `train()`, or raises UsageError if the optimizer is not distributed."""
-        optimizer = distributed_optimizer_in(kwargs["optimizer"])
-        if optimizer is None:
+        synchroniser = distributed_optimizer_in(kwargs["optimizer"]) or self.synchroniser
+        if synchroniser is None:
             raise UsageError(
                 "the trainer's optimizer is not a DistributedOptimizer: call "
                 "pushreduce.integrations.transformers.distribute(trainer, algorithm=...) before train()"
             )
-        self._run = _Run(self._trainer, optimizer)
+        self._run = _Run(self._trainer, synchroniser)
         if self._metrics is not None:
             self._metrics.begin_training(self._run.sync_points)
         # The trainer runs this first evaluation right after this event, without an `on_step_end` before it.
@@ -315,7 +310,7 @@ class PushReduceCallback(transformers.TrainerCallback):
         if self._metrics is not None:
             self._metrics.end_training()
         if self.closes_optimizer:
-            run.optimizer.close()
+            run.synchroniser.close()
 
 
 class _Run:
@@ -339,14 +334,20 @@ class _Run:
     The argument `call` is a function without arguments, which usually runs the wrapped method of the trainer.
     """
 
-    def __init__(self, trainer: Trainer, optimizer: DistributedOptimizer) -> None:
+    def __init__(self, trainer: Trainer, synchroniser: Synchroniser) -> None:
         self._trainer = trainer
-        self.optimizer = optimizer
+        self.synchroniser = synchroniser
         self._holders_of_averages = [trainer, *trainer.callback_handler.callbacks]
         """The objects that may keep running averages of the weights (EMA), which `consensus()` must know of."""
-        self.sync_points = SyncPoints(optimizer.communicator, [optimizer], self._holders_of_averages)
+        self.sync_points = SyncPoints(synchroniser.communicator, [synchroniser], self._holders_of_averages)
         self.has_own_data = isinstance(trainer.args, TrainingArguments)
         self._has_ended = False
+
+    @property
+    def optimizer(self) -> DistributedOptimizer:
+        """The synchroniser, where it cannot be the mean of a divided step."""
+        assert isinstance(self.synchroniser, DistributedOptimizer)
+        return self.synchroniser
 
     @property
     def _counts_tokens(self) -> bool:
@@ -379,7 +380,7 @@ class _Run:
 
     def in_consensus(self, call: Callable[[], Any]) -> Any:
         """Runs `call` with the consensus model, which is collective."""
-        with self.optimizer.consensus(*self._holders_of_averages):
+        with self.synchroniser.consensus(*self._holders_of_averages):
             return call()
 
     def in_consensus_if_due(self, call: Callable[[], Any]) -> Any:
@@ -389,7 +390,10 @@ class _Run:
 
     def in_consensus_if_replicas_differ(self, call: Callable[[], Any]) -> Any:
         """Runs `call`, with the consensus model unless all ranks have the same weights between steps anyway."""
-        return call() if self.optimizer.algorithm.holds_shared_weights else self.in_consensus(call)
+        are_same = (
+            isinstance(self.synchroniser, MeanGradient) or self.optimizer.algorithm.holds_shared_weights
+        )
+        return call() if are_same else self.in_consensus(call)
 
     # -- when the script shards the data ---------------------------------------------------------------------------
 

@@ -6,7 +6,6 @@ hooks and state dictionaries. `worker.py` runs the algorithm, and the checks aro
 
 from __future__ import annotations
 
-import hashlib
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -24,7 +23,6 @@ from pushreduce.algorithms.auto.candidates import SCALED
 from pushreduce.algorithms.auto.facts import Job
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.local_update import clear_gradients, with_copied_gradients
-from pushreduce.algorithms.base.rank_local import keep_unmatched_local, unsaved_buffers
 from pushreduce.algorithms.components.combined_optimizer import CombinedOptimizer, parameters_of, parts_of
 from pushreduce.algorithms.worker.coordinator import coordinator_of
 from pushreduce.algorithms.worker.gossip_facts import describe_graph_of
@@ -34,14 +32,12 @@ from pushreduce.algorithms.worker.worker import build_algorithm
 from pushreduce.communication.interface.agreement import agree, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.communication.runtime.devices.assigned_gpu import refuse_accidental_sharing
 from pushreduce.communication.runtime.notices import say_above_bars
 from pushreduce.optimizer import joining, process, trainers
 from pushreduce.optimizer.batches.script import ScriptBatches
 from pushreduce.optimizer.choice.automatic_choice import AutomaticChoice, JoiningChoice, Takeover
 from pushreduce.optimizer.choice.synchronous_choice import SynchronousChoice
 from pushreduce.optimizer.choice.timed_choice import TimedChoice
-from pushreduce.optimizer.guards.parameters import layout_of
 from pushreduce.optimizer.guards.worker import GuardedWorker, refuse_unsupported_sharding
 from pushreduce.optimizer.keywords import (
     check_automatic,
@@ -52,6 +48,7 @@ from pushreduce.optimizer.keywords import (
 )
 from pushreduce.optimizer.resuming import plain_optimizer
 from pushreduce.optimizer.resuming.part import STATE_KEY, StateKeeper, is_own, keeping_own, outline_of, split
+from pushreduce.optimizer.same_model import compare_code, compare_tensors
 from pushreduce.uncompiled import uncompiled, uncompiled_context
 
 
@@ -121,7 +118,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     """
 
     _takeover: Takeover | None = None
-    """What is known from the start, if the optimizer takes over from DDP."""
+    """What is known from the start, if the optimizer takes over a job that has begun."""
 
     @refusing_named_parameters
     def __init__(
@@ -143,10 +140,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self.communicator = ranks = communicator or process.own_communicator()
         coordinator = coordinator_of(ranks)
         began_at = coordinator.stopwatch.unbooked_time()
-        for check in trainers.model_checks:
-            check(model, ranks)
-        unsaved_by_rank = coordinator.all_gather_object("DistributedOptimizer()", unsaved_buffers(model))
-        keep_unmatched_local(model, unsaved_by_rank)
+        compare_code(coordinator, model, "DistributedOptimizer()")
         wrapped: Any = build_on_all(
             ranks, lambda: CombinedOptimizer(optimizer) if isinstance(optimizer, list | tuple) else optimizer
         )
@@ -157,7 +151,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             joining.close_earlier_in_notebook(coordinator)
         is_automatic = algorithm in algorithms.SELF_CHOOSING
 
-        def check_arguments() -> tuple[bytes, bool, Any, tuple[Any, ...]]:
+        def check_arguments() -> tuple[Any, tuple[Any, ...]]:
             """Checks the arguments, and returns what the ranks compare."""
             if any(isinstance(part, DistributedOptimizer) for part in parts_of(wrapped)):
                 raise ValueError(
@@ -176,33 +170,20 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 settings, divide_batches, is_sharded(model), has_own_choice=is_automatic or join is not None
             )
             pace = "equal" if divide_batches and join is None else settings.get("pace", "equal")
-            layout = hashlib.sha256(repr(layout_of(model, wrapped)).encode()).digest()
-            is_on_gpu = any(parameter.device.type != "cpu" for parameter in parameters_of(wrapped))
             own_settings = {**settings, "pace": pace} if is_automatic else settings_of(algorithm, settings)
             others = (algorithm, worker, seed, max_grad_norm, skip_non_finite, join, divide_batches)
-            return layout, is_on_gpu, own_settings, others
+            return own_settings, others
 
         loaded = plain_optimizer.take_waiting(wrapped)
         facts = agree(ranks, lambda: (*check_arguments(), outline_of(loaded), is_own(loaded, ranks)))
-        layouts, are_on_gpu, settings_by_rank, others_by_rank, outlines, are_own = zip(*facts, strict=True)
+        settings_by_rank, others_by_rank, outlines, are_own = zip(*facts, strict=True)
         arguments_by_rank = list(zip(settings_by_rank, others_by_rank, strict=True))
         if any(of_rank != arguments_by_rank[0] for of_rank in arguments_by_rank):
             raise UsageError(
                 "DistributedOptimizer's arguments differ between ranks: pass the same on all ranks"
             )
         agreed_settings = settings_by_rank[0]
-        are_mixed = any(are_on_gpu) and not all(are_on_gpu)
-        if are_mixed and not ranks.can_mix_devices:
-            raise UsageError(
-                "the model is on a GPU on some ranks and on the CPU on others: use the same kind of device on all ranks"
-            )
-        ranks.mixes_devices |= are_mixed
-        refuse_accidental_sharing(ranks, parameters_of(wrapped))
-        if any(layout != layouts[0] for layout in layouts):
-            raise UsageError(
-                "the ranks' models or optimizers differ in their tensors' shapes, types or requires_grad, or in their "
-                "groups: build the same on all ranks"
-            )
+        compare_tensors(coordinator, model, wrapped)
         # Torch's constructor sets up the hooks. It also assigns groups, state and defaults, which this placeholder
         # absorbs.
         self.wrapped = cast(torch.optim.Optimizer, SimpleNamespace())

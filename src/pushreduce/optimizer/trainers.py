@@ -29,6 +29,8 @@ LAUNCHER_SIZES = {"PMI_SIZE", "OMPI_COMM_WORLD_SIZE"} & os.environ.keys()
 
 optimizers: WeakSet[torch.optim.Optimizer] = WeakSet()
 """The distributed optimizers of this process."""
+open_means: set[object] = set()
+"""The means of this process's divided steps, which train with plain optimizers, until they are closed."""
 model_checks: list[Callable[[torch.nn.Module, Communicator], object]] = []
 """The collective checks that precede each new optimizer. `pushreduce run` adds its comparison of the hosts."""
 

@@ -24,7 +24,6 @@ from pushreduce.algorithms.adpsgd.cost_model import adpsgd
 from pushreduce.algorithms.adpsgd.settings import ADPSGDSettings
 from pushreduce.algorithms.allreduce import cost_model as allreduce_cost_model
 from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
-from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.dpsgd.algorithm import DPSGD
@@ -66,6 +65,7 @@ from pushreduce.communication.simulated.cluster.timeline import (
 )
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.cluster.weight_averages import weight_averages
+from pushreduce.compression.bucket_layout import split_into_buckets
 from pushreduce.compression.cost_model import encoding_of
 
 NUM_PARAMETERS = 1000

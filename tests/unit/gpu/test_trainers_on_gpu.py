@@ -10,9 +10,9 @@ from torch import nn
 from pushreduce import DistributedOptimizer, torch_private
 from pushreduce.algorithms.worker.coordinator import coordinator_of
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.gradients.passes import DividedPasses
 from pushreduce.gradients.splitting.policy import SplitPolicy
 from pushreduce.gradients.splitting.rows import Layout
-from pushreduce.gradients.splitting.step import DividedStep
 from pushreduce.optimizer.collectives import tensors
 from pushreduce.run.ddp.optimizer import AttachedOptimizer
 
@@ -29,7 +29,7 @@ def test_a_job_that_fills_its_gpu_under_autocast_is_split_and_exact(fullness, ca
         optimizer = DistributedOptimizer(
             plain, model, "allreduce", communicator=communicator, divide_batches=True
         )
-        step = DividedStep(optimizer.batches.divide_micro_batches(1), [])
+        step = DividedPasses(optimizer.batches.divide_micro_batches(1), [])
         step.policy = SplitPolicy(step.divider, Layout(), None, [], "accumulation")
         batch = torch.arange(32.0).view(8, 4) / 32
 

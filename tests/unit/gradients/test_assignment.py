@@ -8,11 +8,11 @@ from torch import nn
 
 from pushreduce import DistributedOptimizer
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.gradients.passes import DividedPasses
+from pushreduce.gradients.splitting.assignment import Assignment
 from pushreduce.gradients.splitting.policy import SplitPolicy
 from pushreduce.gradients.splitting.rows import Layout
 from pushreduce.gradients.splitting.split import Reduction, Split
-from pushreduce.gradients.splitting.step import DividedStep
-from pushreduce.optimizer.batches.assignment import Assignment
 
 SECONDS_PER_TOKEN = 0.01
 
@@ -64,7 +64,7 @@ def train(num_ranks, lengths_of, num_steps, repeats=False):
         divider = optimizer.batches.divide_micro_batches(8)
         if repeats:
             divider.repeat_everywhere()
-        divided = DividedStep(divider, [])
+        divided = DividedPasses(divider, [])
         divided.policy = SplitPolicy(divider, Layout(), Split(Layout(), Reduction(), {}), [], "accumulation")
         tokens = []
 

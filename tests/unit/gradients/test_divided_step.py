@@ -1,21 +1,21 @@
-"""`DividedStep` on simulated ranks, against one machine."""
+"""A plain loop with `DividedStep` ends with the weights of the same loop on one machine, whatever its habits."""
 
 from contextlib import nullcontext
+from dataclasses import dataclass, field
 
 import pytest
 import torch
 from torch import nn
+from torch.nn.functional import cross_entropy, mse_loss
+from torch.utils.checkpoint import checkpoint
 
-from pushreduce import DistributedOptimizer
-from pushreduce.algorithms.allreduce import algorithm as algorithm_module
+from pushreduce import DistributedOptimizer, DividedStep
+from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.gradients.splitting import equivalence_check
-from pushreduce.gradients.splitting.policy import SplitPolicy
-from pushreduce.gradients.splitting.rows import Layout
-from pushreduce.gradients.splitting.split import MEAN_OVER_ROWS, Split
-from pushreduce.gradients.splitting.step import DividedStep
 
-BATCH = torch.arange(24.0).view(6, 4).sin()
+NUM_STEPS = 24
+SECONDS_PER_ROW = (0.01, 0.03, 0.02)
 
 
 @pytest.fixture(autouse=True)
@@ -24,304 +24,374 @@ def _without_changes_to_torch(monkeypatch):
     monkeypatch.setattr(equivalence_check, "_without_noise", nullcontext)
 
 
-def new_model():
-    model = nn.Linear(4, 1)
-    nn.init.ones_(model.weight)
-    nn.init.ones_(model.bias).requires_grad_(False)
+def batch_of(number, num_rows=12):
+    generator = torch.Generator().manual_seed(number)
+    labels = torch.randint(3, (num_rows,), generator=generator)
+    return torch.randn(num_rows, 4, generator=generator), labels
+
+
+def new_model(seed=0, middle=nn.Tanh):
+    model = nn.Sequential(nn.Linear(4, 8), middle(), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3))
+    generator = torch.Generator().manual_seed(seed)
+    for parameter in model.parameters():
+        nn.init.uniform_(parameter, -0.5, 0.5, generator=generator)
     return model
 
 
-@pytest.mark.parametrize("is_in_pass", [False, True])
-@pytest.mark.parametrize("first_step", [5, 6], ids=["with a check", "without"])
-def test_weights_that_were_just_unfrozen_get_their_whole_gradient(first_step, is_in_pass):
-    def run(model, rows, number):
-        model.bias.requires_grad_(number >= first_step)
-        model(rows).square().mean().backward()
-        return {}
+def mean_loss(model, batch):
+    return cross_entropy(model(batch[0]), batch[1])
 
-    def body(communicator):
-        model = new_model()
-        plain = torch.optim.SGD(model.parameters(), 0.1)
-        optimizer = DistributedOptimizer(
-            plain, model, "allreduce", communicator=communicator, divide_batches=True
+
+@dataclass
+class Loop:
+    """A loop whose `step` is a `DividedStep`, or torch's own backward pass."""
+
+    model: nn.Module
+    optimizer: torch.optim.Optimizer
+    step: object
+    rank: int = 0
+    spend: object = lambda num_rows: None
+    losses: list = field(default_factory=list)
+
+    def backward(self, batch, loss=mean_loss, **keywords):
+        return self.accumulate([batch], loss, **keywords)
+
+    def accumulate(self, batches, loss=mean_loss, **keywords):
+        def loss_of(rows):
+            self.spend(len(rows[0]))
+            return loss(self.model, rows)
+
+        loss_of.__wrapped__ = loss  # The step tells loss functions apart by their code.
+        self.losses.append(self.step.accumulate(batches, loss_of, **keywords))
+        return self.losses[-1]
+
+    def update(self):
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+
+
+class PlainBackward:
+    """The reference, which shares no code with pushreduce."""
+
+    def accumulate(self, batches, loss_of, scaler=None):
+        results = [loss_of(batch) for batch in batches]
+        total = sum(each["loss"] if isinstance(each, dict) else each for each in results)
+        (scaler.scale(total) if scaler else total).backward()
+        if isinstance(results[0], dict):
+            return {name: sum(each[name].detach() for each in results) for name in results[0]}
+        return total.detach()
+
+
+def new_optimizer(model):
+    return torch.optim.SGD(model.parameters(), 0.1, momentum=0.5, weight_decay=0.01)
+
+
+def alone(habit, build=new_model):
+    model = build()
+    loop = Loop(model, new_optimizer(model), PlainBackward())
+    for number in range(NUM_STEPS):
+        habit(loop, number)
+    return loop
+
+
+def together(habit, build=new_model, num_ranks=3, wrap=lambda optimizer, *_: optimizer, compression="none"):
+    def body(ranks):
+        model = build(ranks.rank)  # Only rank 0 has the reference's first weights.
+        optimizer = wrap(new_optimizer(model), model, ranks)
+        is_wrapped = isinstance(optimizer, DistributedOptimizer)
+        step = DividedStep(
+            model, optimizer, compression="auto" if is_wrapped else compression, communicator=ranks
         )
-        step = DividedStep(optimizer.batches.divide_micro_batches(1), [])
-        step.policy = SplitPolicy(step.divider, Layout(), None, [], "accumulation")
-        for number in range(1, 8):
-            if not is_in_pass:
-                model.bias.requires_grad_(number >= first_step)
-            step.policy.review(
-                [BATCH],
-                lambda _, rows, number=number: run(model, rows, number),
-                global_step=number,
-                begins_epoch=False,
-                is_last=False,
-            )
-            with step.accumulating([BATCH], number) as row_slices:
-                for row_slice in row_slices:
-                    assert len(row_slice.rows) == 3 or number != first_step
-                    with step.computing(row_slice):
-                        run(model, row_slice.inputs(), number)
-            optimizer.step()
-            optimizer.zero_grad()
-        optimizer.finish()
-        optimizer.close()
-        return model.state_dict()
+        loop = Loop(model, optimizer, step, ranks.rank)
+        loop.spend = lambda num_rows: ranks.clock.sleep(num_rows * SECONDS_PER_ROW[ranks.rank])
+        for number in range(NUM_STEPS):
+            habit(loop, number)
+        if is_wrapped:
+            optimizer.finish()
+            optimizer.close()
+        else:
+            step._synchroniser.close()
+        return loop
 
-    alone = new_model()
-    plain = torch.optim.SGD(alone.parameters(), 0.1)
-    for number in range(1, 8):
-        run(alone, BATCH, number)
-        plain.step()
-        plain.zero_grad()
-    for weights in SimulatedCluster(2).run(body):
-        torch.testing.assert_close(weights, alone.state_dict())
+    return SimulatedCluster(num_ranks).run(body)
 
 
-def train_divided(communicator, model, micro_batches_by_step, run, known=None):
-    """Trains as an unchanged trainer does, and returns the number of rows in each of this rank's passes."""
-    plain = torch.optim.SGD(model.parameters(), 0.1)
-    optimizer = DistributedOptimizer(
-        plain, model, "allreduce", communicator=communicator, divide_batches=True
+def plain(loop, number):
+    loop.backward(batch_of(number))
+    loop.update()
+
+
+def summed_loss(loop, number):
+    loop.backward(
+        batch_of(number), lambda model, rows: 0.1 * cross_entropy(model(rows[0]), rows[1], reduction="sum")
     )
-    step = DividedStep(optimizer.batches.divide_micro_batches(len(micro_batches_by_step[-1])), [])
-    step.policy = SplitPolicy(step.divider, Layout(), known, [], "accumulation")
-    sizes = []
-    for number, micro_batches in enumerate(micro_batches_by_step, 1):
-        step.policy.review(
-            micro_batches,
-            lambda _, rows: run(rows, step) or {},
-            global_step=number,
-            begins_epoch=False,
-            is_last=False,
-        )
-        with step.accumulating(micro_batches, number) as row_slices:
-            for row_slice in row_slices:
-                sizes.append(len(row_slice.inputs()))
-                with step.computing(row_slice):
-                    run(row_slice.inputs(), step)
-        optimizer.step()
-        optimizer.zero_grad()
-    optimizer.finish()
-    optimizer.close()
-    return sizes
+    loop.update()
 
 
-@pytest.mark.parametrize("accumulation", [1, 2], ids=["repeated everywhere", "divided"])
-def test_sync_batchnorm_gets_one_pass_on_each_rank_from_a_single_micro_batch(accumulation, capsys):
-    # Lightning's first divided step lacks its first micro-batch.
-    steps = [[BATCH], [BATCH] * accumulation, [BATCH] * accumulation]
-
-    def body(communicator):
-        model = nn.Sequential(nn.SyncBatchNorm(4), new_model())
-        return train_divided(
-            communicator, model, steps, lambda rows, _: model(rows).square().mean().backward()
-        )
-
-    assert SimulatedCluster(2).run(body) == [[6, 6, 6]] * 2
-    assert ("which changes the trained weights" in capsys.readouterr().err) == (accumulation == 2)
+def ignored_labels(loop, number):
+    inputs, labels = batch_of(number)
+    labels[: number % 7] = -100
+    loop.backward((inputs, labels))
+    loop.update()
 
 
-def test_each_rank_gets_one_copy_of_a_left_over_micro_batch_whatever_the_sizes():
-    micro_batches = [torch.arange(4.0 * num_rows).view(-1, 4).sin() for num_rows in (4, 16, 10)]
-
-    def body(communicator):
-        model = nn.Sequential(nn.SyncBatchNorm(4), new_model())
-        return train_divided(
-            communicator, model, [micro_batches], lambda rows, _: model(rows).square().mean().backward()
-        )
-
-    assert SimulatedCluster(2).run(body) == [[4, 10], [16, 10]]
+def compared_rows(model, rows):
+    outputs = model(rows[0])
+    return cross_entropy(outputs @ outputs.T, torch.arange(len(outputs)))
 
 
-def test_a_loss_with_a_collective_call_is_still_split():
-    def body(communicator):
-        model = new_model()
-
-        def run(rows, step):
-            step.divider.worker.coordinator.barrier("a logged mean")
-            model(rows).square().mean().backward()
-
-        return train_divided(communicator, model, [[BATCH]] * 3, run)
-
-    assert SimulatedCluster(2).run(body) == [[3, 3, 3]] * 2
+def contrastive(loop, number):
+    loop.backward(batch_of(number), compared_rows)
+    loop.update()
 
 
-@pytest.mark.parametrize("hooked_ranks", [(0, 1), (1,)], ids=["on all ranks", "on one"])
-def test_a_gradient_hook_keeps_the_micro_batches_of_a_known_loss_whole(hooked_ranks, capsys):
-    def body(communicator):
-        model = new_model()
-        if communicator.rank in hooked_ranks:
-            model.weight.register_hook(lambda gradient: gradient.clamp(-0.1, 0.1))
-        known = Split(Layout(), MEAN_OVER_ROWS, {})
-        return train_divided(
-            communicator, model, [[BATCH]] * 3, lambda rows, _: model(rows).square().mean().backward(), known
-        )
-
-    first, second = SimulatedCluster(2).run(body)
-    assert first == second == [6, 6, 6]
-    assert "weight has a gradient hook" in capsys.readouterr().err
+def contrastive_micro_batches(loop, number):
+    loop.accumulate([batch_of(100 * part + number) for part in range(4)], compared_rows)
+    loop.update()
 
 
-def test_a_gradient_hook_that_comes_between_comparisons_is_named(capsys):
-    def body(communicator):
-        model = new_model()
-        passes = []
-
-        def run(rows, _):
-            model(rows).square().mean().backward()
-            passes.append(rows)
-            if len(passes) == 2:
-                model.weight.register_hook(torch.sign)
-
-        train_divided(communicator, model, [[BATCH]] * 3, run, Split(Layout(), MEAN_OVER_ROWS, {}))
-
-    SimulatedCluster(2).run(body)
-    assert "the gradient hook of weight sees parts of micro-batches" in capsys.readouterr().err
+def second_loss_that_compares_rows(loop, number):
+    loop.backward(batch_of(number), compared_rows if number in (7, 13) else mean_loss)
+    loop.update()
 
 
-@pytest.mark.parametrize(("micro_batches_per_epoch", "num_warnings"), [(2, 1), (4, 0), (float("inf"), 0)])
-def test_short_epochs_get_one_warning_of_their_repeated_first_pass(
-    micro_batches_per_epoch, num_warnings, capsys
-):
-    def body(communicator):
-        model = new_model()
-
-        def run(rows, step):
-            step.divider.note_repeated_first_pass(micro_batches_per_epoch)
-            model(rows).square().mean().backward()
-
-        train_divided(communicator, model, [[BATCH]] * 2, run)
-
-    SimulatedCluster(2).run(body)
-    assert capsys.readouterr().err.count("use longer epochs") == num_warnings
+def clamps_after_accumulating(loop, number):
+    loop.backward(batch_of(number))
+    for parameter in loop.model.parameters():
+        parameter.grad.clamp_(-0.05, 0.05)
+    if number % 3 == 2:
+        nn.utils.clip_grad_norm_(loop.model.parameters(), 0.1)
+        loop.update()
 
 
-@pytest.mark.parametrize("algorithm", ["allreduce", "localsgd"])
-def test_a_pass_that_all_ranks_have_run_counts_once_although_one_is_then_idle(algorithm):
-    def body(communicator):
-        model = new_model()
-        plain = torch.optim.SGD(model.parameters(), 0.1)
-        optimizer = DistributedOptimizer(
-            plain, model, algorithm, communicator=communicator, divide_batches=True
-        )
-        step = DividedStep(optimizer.batches.divide_micro_batches(2), [])
-        with optimizer.no_sync():
-            model(BATCH[:3]).sum().backward()
-        with step.accumulating([BATCH[3:]], 1) as row_slices:
-            model.weight.grad *= step.divider.own_share
-            for row_slice in row_slices:
-                model(row_slice.inputs()).sum().backward()
-        weighted_gradient = step.divider.own_share * model.weight.grad
-        optimizer.step()
-        optimizer.finish()
-        optimizer.close()
-        return weighted_gradient
-
-    torch.testing.assert_close(sum(SimulatedCluster(2).run(body)), BATCH.sum(0, keepdim=True))
+def keeps_zeros(loop, number):
+    loop.backward(batch_of(number))
+    loop.optimizer.step()
+    loop.optimizer.zero_grad(set_to_none=False)
 
 
-def test_a_failed_check_also_blames_a_hook(capsys):
-    def body(communicator):
-        model = new_model()
-
-        def run(rows, _):
-            model(rows).square().mean().backward()
-            model.weight.grad.clamp_(-0.01, 0.01)
-
-        train_divided(communicator, model, [[BATCH]], run)
-
-    SimulatedCluster(2).run(body)
-    assert "or a hook edits gradients" in capsys.readouterr().err
+def skips_by_loss(loop, number):
+    inputs, labels = batch_of(number)
+    if number in (6, 11):
+        inputs[-1] = torch.nan
+    if loop.backward((inputs, labels)).isfinite():
+        loop.optimizer.step()
+    loop.optimizer.zero_grad()
 
 
-def layers():
-    """Returns a model whose gradients make three buckets."""
-    torch.manual_seed(0)
-    return nn.Sequential(*(nn.Linear(width, 64, dtype=torch.float64) for width in (4, 64, 64, 64, 64, 64)))
+def scales_loss(loop, number):
+    scaler = vars(loop).setdefault("scaler", torch.amp.GradScaler("cpu", init_scale=64, growth_interval=5))
+    inputs, labels = batch_of(number)
+    if number == 7:
+        inputs[0] = torch.inf
+    loop.backward((inputs, labels), scaler=scaler)
+    scaler.unscale_(loop.optimizer)
+    nn.utils.clip_grad_norm_(loop.model.parameters(), 0.3)
+    scaler.step(loop.optimizer)
+    scaler.update()
+    loop.optimizer.zero_grad()
 
 
-def train_in_slices(communicator, micro_batches, *, edit=lambda _: None, **hooks):
-    """Returns each step's gradient before the update, and for each pass whether it has sent a bucket before its end."""
-    model = layers()
-    plain = torch.optim.SGD(model.parameters(), 0.1)
-    optimizer = DistributedOptimizer(
-        plain, model, "allreduce", communicator=communicator, divide_batches=True
+def first_layers_only(model, rows):
+    return model[:3](rows[0]).square().mean()
+
+
+def leaves_layer_unused(loop, number):
+    loop.backward(batch_of(number), first_layers_only if number % 2 else mean_loss)
+    loop.update()
+
+
+def unfreezes(loop, number):
+    loop.model[0].requires_grad_(7 <= number < 15)
+    plain(loop, number)
+
+
+def shares_checkpointed_layer(loop, number):
+    def loss(model, rows):
+        hidden = model[:2](rows[0])
+        for _ in range(2):
+            hidden = checkpoint(model[2:4], hidden, use_reentrant=True)
+        return cross_entropy(model[4](hidden), rows[1])
+
+    loop.backward(batch_of(number), loss)
+    loop.update()
+
+
+def has_other_targets_on_one_host(loop, number):
+    inputs, _ = batch_of(number)
+    targets = inputs[:, :3] * 2
+    if (
+        loop.rank == 1 and number == 21
+    ):  # The first 16 batches are compared at once, and later ones by a checksum.
+        targets[5] += 1
+    loop.backward((inputs, targets), lambda model, rows: mse_loss(model(rows[0]), rows[1]))
+    loop.update()
+
+
+def has_other_rate_on_one_host(loop, number):
+    loop.optimizer.param_groups[0]["lr"] = 0.1 / (1 + number) + 0.01 * loop.rank
+    plain(loop, number)
+
+
+def returns_metrics(loop, number):
+    def loss(model, rows):
+        outputs = model(rows[0])
+        is_right = outputs.argmax(1) == rows[1]
+        return {
+            "loss": cross_entropy(outputs, rows[1]),
+            "accuracy": is_right.float().mean(),
+            "right": is_right.sum(),
+        }
+
+    loop.backward(batch_of(number), loss)
+    loop.update()
+
+
+def has_fewer_rows_than_ranks(loop, number):
+    loop.backward(batch_of(number, num_rows=(12, 2, 1)[number % 3]))
+    loop.update()
+
+
+HABITS = [
+    plain,
+    summed_loss,
+    ignored_labels,
+    contrastive,
+    contrastive_micro_batches,
+    second_loss_that_compares_rows,
+    clamps_after_accumulating,
+    keeps_zeros,
+    skips_by_loss,
+    scales_loss,
+    leaves_layer_unused,
+    unfreezes,
+    shares_checkpointed_layer,
+    has_other_targets_on_one_host,
+    has_other_rate_on_one_host,
+    returns_metrics,
+    has_fewer_rows_than_ranks,
+]
+
+
+def assert_like(loops, reference):
+    for loop in loops:
+        torch.testing.assert_close(loop.model.state_dict(), loops[0].model.state_dict(), rtol=0, atol=0)
+        torch.testing.assert_close(loop.model.state_dict(), reference.model.state_dict())
+        torch.testing.assert_close(loop.losses, reference.losses, equal_nan=True, check_dtype=False)
+
+
+@pytest.mark.parametrize("habit", HABITS, ids=lambda habit: habit.__name__)
+def test_all_ranks_get_the_weights_and_losses_of_one_machine(habit):
+    assert_like(together(habit), alone(habit))
+
+
+@pytest.mark.parametrize("habit", [plain, returns_metrics, scales_loss], ids=lambda habit: habit.__name__)
+def test_without_a_launcher_the_loop_is_one_plain_process(habit, capfd):
+    model = new_model()
+    optimizer = new_optimizer(model)
+    loop = Loop(model, optimizer, DividedStep(model, optimizer))
+    for _, numbers in loop.step.epochs(range(NUM_STEPS), 1):
+        for number in numbers:
+            habit(loop, number)
+    assert_like([loop], alone(habit))
+    assert capfd.readouterr().err == ""
+
+
+def test_a_faster_rank_computes_more_rows():
+    rows_by_rank = {}
+
+    def habit(loop, number):
+        def loss(model, rows):
+            rows_by_rank[loop.rank] = len(rows[0])
+            return mean_loss(model, rows)
+
+        loop.backward(batch_of(number), loss)
+        loop.update()
+
+    together(habit, num_ranks=2)
+    assert rows_by_rank == {0: 9, 1: 3}
+
+
+def test_batchnorm_keeps_micro_batches_whole_and_its_statistics_equal():
+    def habit(loop, number):
+        loop.accumulate([batch_of(100 * part + number) for part in range(3)])
+        loop.update()
+
+    def build(seed=0):
+        return new_model(seed, lambda: nn.BatchNorm1d(8))
+
+    first, *others = together(habit, build)
+    torch.testing.assert_close(list(first.model.parameters()), list(alone(habit, build).model.parameters()))
+    assert first.model[1].running_mean.any()
+    for other in others:
+        torch.testing.assert_close(other.model.state_dict(), first.model.state_dict(), rtol=0, atol=0)
+
+
+def test_rounded_gradients_keep_the_ranks_equal_and_near_one_machine():
+    first, second = together(plain, num_ranks=2, compression="4bit")
+    torch.testing.assert_close(first.model.state_dict(), second.model.state_dict(), rtol=0, atol=0)
+    ours, one, start = (
+        nn.utils.parameters_to_vector(model.parameters())
+        for model in (first.model, alone(plain).model, new_model())
     )
-    step = DividedStep(optimizer.batches.divide_micro_batches(len(micro_batches)), [])
-    step.policy = SplitPolicy(step.divider, Layout(), Split(Layout(), MEAN_OVER_ROWS, {}), [], "accumulation")
-    stats = optimizer.algorithm.stats
-    gradients, have_sent = [], []
-    for number in (1, 2):
-        step.policy.review(micro_batches, None, global_step=number, begins_epoch=False, is_last=False)
-        before = stats.messages
-        with step.accumulating(micro_batches, number, **hooks) as row_slices:
-            for row_slice in row_slices:
-                with step.computing(row_slice):
-                    hidden = model[0](row_slice.inputs())
-                    hidden.register_hook(lambda _, before=before: have_sent.append(stats.messages > before))
-                    model[1:](hidden).square().mean().backward()
-                    edit(model)
-        gradients.append([parameter.grad.clone() for parameter in model.parameters()])
-        optimizer.step()
-        optimizer.zero_grad()
-    optimizer.finish()
-    optimizer.close()
-    return gradients, have_sent
+    assert 0 < (ours - one).norm() < 0.1 * (one - start).norm()
 
 
-def gradients_of_one_machine(micro_batches, edit=lambda _: None):
-    model = layers()
-    plain = torch.optim.SGD(model.parameters(), 0.1)
-    gradients = []
-    for _ in range(2):
-        for rows in micro_batches:
-            model(rows).square().mean().backward()
-        edit(model)
-        gradients.append([parameter.grad.clone() for parameter in model.parameters()])
-        plain.step()
-        plain.zero_grad()
-    return gradients
+def with_forecast(optimizer, model, ranks):
+    return DistributedOptimizer(optimizer, model, "forecast", communicator=ranks)
 
 
-@pytest.mark.parametrize(
-    ("sizes", "passes_by_rank"),
-    [([5], [1, 1]), ([6, 4, 5], [2, 2]), ([1, 1], [1, 1, 0])],
-    ids=["unequal slices", "several passes", "an idle rank"],
-)
-def test_the_last_pass_sends_the_buckets_of_one_machines_gradient(sizes, passes_by_rank):
-    micro_batches = [BATCH[:size].double() + size for size in sizes]
-    results = SimulatedCluster(len(passes_by_rank)).run(lambda ranks: train_in_slices(ranks, micro_batches))
-    for (gradients, have_sent), num_passes in zip(results, passes_by_rank, strict=True):
-        torch.testing.assert_close(gradients, gradients_of_one_machine(micro_batches), rtol=0, atol=1e-12)
-        assert have_sent[:num_passes] == [number == num_passes for number in range(1, num_passes + 1)]
+def test_a_forecast_trains_on_request():
+    first, second = together(plain, num_ranks=2, wrap=with_forecast)
+    reference = alone(plain)
+    assert first.losses == second.losses
+    torch.testing.assert_close(first.model.state_dict(), reference.model.state_dict(), rtol=0, atol=0.02)
 
 
-@pytest.mark.parametrize("is_announced", [False, True])
-def test_an_edit_after_the_last_backward_pass_reaches_the_other_ranks(is_announced):
-    def edit(model):
-        gradient = model[-1].weight.grad
-        (gradient.data if is_announced else gradient)[-1].zero_()
+def test_a_named_algorithm_refuses_a_second_call_in_one_step():
+    with pytest.raises(UsageError, match=r"step\.accumulate\(\)"):
+        together(clamps_after_accumulating, num_ranks=2, wrap=with_forecast)
 
-    micro_batches = [BATCH.double()]
-    results = SimulatedCluster(2).run(
-        lambda ranks: train_in_slices(ranks, micro_batches, edit=edit, may_edit_after_pass=is_announced)
-    )
-    for gradients, _ in results:
-        torch.testing.assert_close(
-            gradients, gradients_of_one_machine(micro_batches, edit), rtol=0, atol=1e-12
+
+def test_a_loss_for_each_row_is_refused():
+    def habit(loop, number):
+        loop.backward(
+            batch_of(number), lambda model, rows: cross_entropy(model(rows[0]), rows[1], reduction="none")
         )
 
+    with pytest.raises(UsageError, match="one number"):
+        together(habit)
 
-@pytest.mark.parametrize(("may_edit", "num_rounds"), [(False, 1), (True, 2)])
-def test_a_step_waits_for_no_votes_unless_the_script_may_edit_the_mean(may_edit, num_rounds, monkeypatch):
-    votes = []
-    create = algorithm_module.ControlMessages
-    monkeypatch.setattr(
-        algorithm_module, "ControlMessages", lambda *given: votes.append(given[3]) or create(*given)
-    )
-    SimulatedCluster(2).run(
-        lambda ranks: train_in_slices(ranks, [BATCH.double()], may_edit_before_update=may_edit)
-    )
-    num_ranks = num_steps = 2
-    assert sum(vote.averages + vote.steps for vote in votes) == num_ranks * num_steps * num_rounds
+
+def test_weights_that_one_rank_changes_end_the_job():
+    def habit(loop, number):
+        plain(loop, number)
+        if loop.rank == 1 and number == 3:
+            loop.model[0].weight.data.mul_(2)
+
+    with pytest.raises(UsageError, match="differs between ranks"):
+        together(habit)
+
+
+def test_the_residuals_of_a_stored_optimizer_state_reach_the_step():
+    def body(ranks):
+        model = new_model()
+        earlier = DistributedOptimizer(
+            new_optimizer(model), model, "allreduce", compression="4bit", communicator=ranks
+        )
+        mean_loss(model, batch_of(ranks.rank)).backward()
+        earlier.step()
+        earlier.finish()
+        state = earlier.state_dict()
+        earlier.close()
+        optimizer = new_optimizer(model)
+        optimizer.load_state_dict(state)
+        step = DividedStep(model, optimizer, compression="4bit", communicator=ranks)
+        step._synchroniser.begin_step()
+        residuals = step.state_dict()["rests"]
+        step._synchroniser.close()
+        return residuals, state["pushreduce"]["own"]["rests"]
+
+    for residuals, stored in SimulatedCluster(2).run(body):
+        assert any(each.any() for each in stored.values())
+        torch.testing.assert_close(residuals, stored)

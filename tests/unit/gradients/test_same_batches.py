@@ -8,7 +8,7 @@ from transformers import BatchEncoding
 from pushreduce.algorithms.worker.coordinator import coordinator_of
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.optimizer.batches.same_batches import SameBatches, _encoded
+from pushreduce.gradients.same_batches import SameBatches, _encoded
 from pushreduce.optimizer.collectives import objects
 
 LABELS = torch.arange(8)

@@ -10,6 +10,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.checkpoint import checkpoint
 
+from pushreduce.gradients.splitting.assignment import Assignment
 from pushreduce.gradients.splitting.equivalence_check import check_equivalence
 from pushreduce.gradients.splitting.rows import Count, Layout
 from pushreduce.gradients.splitting.saved_state import SavedState
@@ -20,7 +21,6 @@ from pushreduce.gradients.splitting.split import (
     Split,
     weighing_gradients,
 )
-from pushreduce.optimizer.batches.assignment import Assignment
 
 
 @pytest.fixture

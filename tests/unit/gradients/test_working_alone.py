@@ -6,9 +6,9 @@ from torch import nn
 
 from pushreduce import DistributedOptimizer
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.gradients.passes import DividedPasses
 from pushreduce.gradients.splitting.policy import SplitPolicy
 from pushreduce.gradients.splitting.rows import Layout
-from pushreduce.gradients.splitting.step import DividedStep
 
 BATCHES = torch.randn(40, 1, 64, generator=torch.Generator().manual_seed(0))
 
@@ -35,7 +35,7 @@ def test_all_ranks_end_with_exactly_one_machines_weights(algorithm, settings, no
             plain, model, algorithm, communicator=ranks, divide_batches=True, **settings
         )
         divider = optimizer.batches.divide_micro_batches(1)
-        divided = DividedStep(divider, [])
+        divided = DividedPasses(divider, [])
         divided.policy = SplitPolicy(divider, Layout(), None, [], "accumulation")
         for step, batch in enumerate(BATCHES):
             drawn = divider.of_rank_0([batch], begins_epoch=False)

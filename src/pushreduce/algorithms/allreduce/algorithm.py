@@ -1,7 +1,7 @@
 """SGD-AR, synchronous all-reduce SGD, which averages the gradients of all workers before every step.
 
 A post-accumulate-gradient hook starts the all-reduce of a bucket of gradients as soon as `backward()` has computed them
-(`gradient_sender.py`), so communication overlaps the rest of the backward pass.
+(`GradientSender`), so communication overlaps the rest of the backward pass.
 
 The mean is taken over samples: sum_i b_i g_i / sum_i b_i, where b_i is the number of samples of rank i in this round,
 or 0 if its data has run out. The hook does not know b_i yet, so it sends g_i unweighted. This is correct up to a factor
@@ -36,15 +36,14 @@ import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from functools import cached_property, partial
-from itertools import accumulate, islice
+from functools import cached_property
+from itertools import accumulate
 from typing import Any
 
 import torch
 from torch.utils.hooks import RemovableHandle
 
 from pushreduce import torch_private
-from pushreduce.algorithms.allreduce.buffers import WatchedBuffers, versions_of
 from pushreduce.algorithms.allreduce.control_messages import (
     SOME_LEFT_STEP,
     ControlMessages,
@@ -59,7 +58,6 @@ from pushreduce.algorithms.allreduce.control_messages import (
     samples_differ,
     with_sample,
 )
-from pushreduce.algorithms.allreduce.gradient_sender import GradientSender, layout_of
 from pushreduce.algorithms.allreduce.running_statistics import RunningStatistics
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.base.algorithm import WEIGHTED, Algorithm
@@ -67,18 +65,18 @@ from pushreduce.algorithms.base.early_average import EarlyAverage, Gathered
 from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.local_update import rate_of
 from pushreduce.algorithms.base.progress import Stats
-from pushreduce.algorithms.base.rank_local import shared_tensors
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.components.averaged_gradients import Contributions
 from pushreduce.algorithms.components.combined_optimizer import parts_of
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.algorithms.components.optimizer_state import broadcast_state
-from pushreduce.communication.interface.broadcast import broadcast_differing
+from pushreduce.algorithms.components.watched_buffers import WatchedBuffers, versions_of
 from pushreduce.communication.interface.errors import RankEndedError, UsageError
 from pushreduce.communication.interface.host_copy import HostCopy
 from pushreduce.communication.interface.remedies import remedy
 from pushreduce.compression.bit_chooser import BitChooser
 from pushreduce.compression.buckets import GradientBuckets
+from pushreduce.compression.gradient_sender import GradientSender, buckets_for
 from pushreduce.compression.setting import Compression
 
 logger = logging.getLogger(__name__)
@@ -112,10 +110,7 @@ class AllReduceSGD(Algorithm):
 
     replicas_are_identical = follows_shares = True
     gather_async: Callable[[str, bytes], Gathered] | None = None
-    works_alone = False
     limit_if_resent: float | None = None
-    batch_checksum = 0
-    batches_differ = False
 
     def _set_up_worker(self, settings: AllReduceSettings | None, seed: int) -> None:
         self.settings = settings or AllReduceSettings()
@@ -168,29 +163,22 @@ class AllReduceSGD(Algorithm):
     def _set_up_buckets(self, seed: int) -> None:
         """Creates the buckets and their sender. With "auto", it is collective, because it measures the link."""
         compression = self.settings.chosen_compression if self.communicator.size > 1 else Compression()
-        new_buckets = partial(
-            GradientBuckets,
+        self._buckets, self._layout = buckets_for(
             self.communicator,
             self._trainable,
             compression,
+            # Low-rank factors are small, and scripts' stored states hold the bases of a single message.
+            overlaps=not (self._acts_like_ddp and compression.rank),
             name=self._name("gradients"),
             seed=seed,
             has_residuals=not self.settings.without_residual,
         )
-        large = set(new_buckets().large_among(range(len(self._trainable))))
-        # Low-rank factors are small, and scripts' stored states hold the bases of a single message.
-        overlaps = not (self._acts_like_ddp and compression.rank)
-        # The other formats keep the buckets by which stored runs have rounded.
-        tapers = compression.is_auto or compression.is_factored
-        self._layout = layout_of(self._trainable, large, overlaps=overlaps, tapers=tapers)
-        self._buckets = new_buckets(layout=self._layout)
-        self._buckets.prepare()
         self._sender = GradientSender(self._buckets, self._trainable, self._layout, self.stats)
 
     @property
     def bit_chooser(self) -> BitChooser | None:
-        """What chooses the number of bits for `compression="auto"`. It is None otherwise, or if nothing is sent."""
-        return None if self.works_alone else self._buckets.chooser
+        """What chooses the number of bits for `compression="auto"`. It is None otherwise."""
+        return self._buckets.chooser
 
     # -- steps -----------------------------------------------------------------------------------------------------
 
@@ -293,11 +281,6 @@ class AllReduceSGD(Algorithm):
             self._mean_is_outdated = True  # The other ranks have taken a step without this one.
         if self.is_averaged:
             self._own = own
-        if self.works_alone:
-            buffers = [
-                tensor for tensor in shared_tensors(self.model) if not isinstance(tensor, torch.nn.Parameter)
-            ]
-            broadcast_differing(self.communicator, [*self._trainable, *buffers], self._name("alone"))
         # A run that resumes from here names its format again, and must have this trace.
         if self._traced_format[1]:
             self._traced_format = ("", [])
@@ -314,8 +297,6 @@ class AllReduceSGD(Algorithm):
         self._send_early(index, 1.0)
 
     def _send_early(self, index: int, weight: float) -> None:
-        if self.works_alone:
-            return
         # `_timed` is too slow for code that runs once per parameter and step.
         clock = self.communicator.clock
         start = clock.now()
@@ -336,7 +317,6 @@ class AllReduceSGD(Algorithm):
         self._own_vote = own._replace(
             learning_rates=sum(rate_of(group) for group in self.optimizer.param_groups),
             sent_too_early=self._sender.changed() is not None,
-            batch_checksum=self.batch_checksum,
         )
         return self._post_control(self._own_vote)
 
@@ -354,7 +334,6 @@ class AllReduceSGD(Algorithm):
         """Waits for all control messages, and discards gradients that were sent before they were final."""
         agreed = self._wait_for(messages)
         votes = agreed.votes
-        self.batches_differ = len({round(vote.batch_checksum) for vote in votes}) > 1
         if any(vote.steps for vote in votes):  # Only a step can show that an early mean is wrong.
             agreed = self._review_early_mean(agreed)
         if any(vote.sent_too_early for vote in votes):
@@ -383,30 +362,15 @@ class AllReduceSGD(Algorithm):
         self._buckets.reset_residuals()
 
     def _post_gradients(self) -> None:
-        if self.works_alone:
-            return
         with self._timed("communication_seconds"):
             self._sender.send_remaining(1.0)
 
     def _receive_means(self) -> list[torch.Tensor]:
-        if self.works_alone:
-            return self._own_as_means()
         name = self._buckets.compression.name  # With "auto", the end of the round may change it.
         with self._timed("blocked_seconds"):
             means = self._sender.receive(self._wait)
         self._format = name, sorted(self._buckets.compressed_indices)
         return means
-
-    @torch.no_grad()
-    def _own_as_means(self) -> list[torch.Tensor]:
-        """Returns this rank's gradients. If any rank's are not finite, neither are these, so that all skip the step."""
-        own = [torch.zeros_like(each) if each.grad is None else each.grad for each in self._trainable]
-        zero_if_finite = (0 * sum_of(own)).float().view(1)
-        with self._timed("blocked_seconds"):
-            mean = self._wait(self.communicator.average_async(zero_if_finite, self._name("finite")))
-        for gradient in islice((each for each in own if each.numel() and not each.is_sparse), 1):
-            gradient.add_(mean[0].to(gradient.device))
-        return own
 
     def _update(self, agreed: Round, num_samples: int) -> None:
         """Ends a round in which no rank only averages, with the same update on every rank.
@@ -743,8 +707,7 @@ class AllReduceSGD(Algorithm):
 
     def _sample(self) -> torch.Tensor:
         """Returns a few thousand elements of the gradients, which reveal edits by `GradScaler.unscale_` or `.data`."""
-        # Ranks that work alone may have different gradients, which must not be taken for edits.
-        gradients = [] if self.works_alone else self._gradients()
+        gradients = self._gradients()
         chosen = gradients[:: max(1, len(gradients) // _NUM_SAMPLED_TENSORS)]
         parts = [tensor.as_strided((min(tensor.numel(), _NUM_SAMPLED_ELEMENTS),), (1,)) for tensor in chosen]
         return (torch.cat(parts) if parts else torch.empty(0, device="cpu")).detach().double()

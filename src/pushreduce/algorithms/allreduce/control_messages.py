@@ -50,8 +50,6 @@ class Vote(NamedTuple):
     """The sum over the optimizer's groups."""
     sent_too_early: float = 0.0
     """Whether a gradient has changed since its bucket was sent."""
-    batch_checksum: float = 0.0
-    """See `EarlyAverage`."""
 
 
 class Round(NamedTuple):

@@ -11,12 +11,12 @@ from functools import cache
 
 import numpy as np
 
-from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
 from pushreduce.communication.interface.clock import FORWARD_SHARE
 from pushreduce.communication.simulated.cluster.encoding import FLOAT32, Encoding
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import Seconds, Timeline, Variant
 from pushreduce.communication.simulated.cluster.work import ADD, COPY, Work
+from pushreduce.compression.bucket_layout import split_into_buckets
 from pushreduce.compression.cost_model import compressible, in_bfloat16
 
 

@@ -32,20 +32,8 @@ class EarlyAverage(ABC):
     copies_buffers: Callable[[], bool]
     """Returns whether a step gives all ranks the buffers of rank 0, like DDP's `broadcast_buffers`."""
 
-    works_alone = False
-    """Whether every rank computes the whole batch, so that its own gradient stands for the mean, and none is sent.
-
-    Set it on all ranks before the same step. Replicas that round differently then move apart, until a drain gives them
-    the model of rank 0, which is that of one machine.
-    """
-
     limit_if_resent: float | None = None
     """The norm to which a step clips its gradient if it cannot use the mean in `.grad`. See `clip_mean`."""
-
-    batch_checksum = 0
-    """A checksum of the data, for ranks that should draw the same batches. It travels with the control messages."""
-    batches_differ = False
-    """Whether the ranks have sent different values of `batch_checksum` in the last round."""
 
     def leave_buffers(self, local: set[torch.Tensor]) -> None:
         """Stops copying buffers that the model has declared rank-local since the algorithm was created."""

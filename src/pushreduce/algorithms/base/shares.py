@@ -18,14 +18,15 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from operator import add
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import torch
 from torch import nn
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
-from pushreduce.algorithms.base.progress import Timed
+from pushreduce.algorithms.base.progress import DeviceTimer, Stats, Timed
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.handles import Handle
 
 _MEMORY = 0.5
@@ -45,6 +46,21 @@ _MIN_NORMALISED_ROWS = 16
 """The fewest rows of a local batch under BatchNorm, unless equal ones are smaller too. Fewer harm the model."""
 _RETRY_SHARE = 0.02
 """The share of the job's time that the retries of one rank may cost."""
+
+
+class Stepper(Protocol):
+    """What takes a rank's steps together with the other ranks: an `Algorithm`, or the mean of a divided step."""
+
+    communicator: Communicator
+    stats: Stats
+    device_timer: DeviceTimer | None
+    number: int
+
+    @property
+    def worker_of_rank(self) -> Sequence[int]: ...
+
+    @property
+    def follows_shares(self) -> bool: ...
 
 
 class Speed(NamedTuple):
@@ -214,7 +230,7 @@ class Shares:
 
     def __init__(
         self,
-        algorithm: Algorithm,
+        algorithm: Stepper,
         typical_rows: int,
         min_rows: int = 1,
         *,
@@ -275,7 +291,7 @@ class Shares:
         self.recent_step: StepTime | None = None
         """The times of a step between two recent all-gathers. After `end_step`, they are the same on all ranks."""
 
-    def continue_with(self, algorithm: Algorithm) -> None:
+    def continue_with(self, algorithm: Stepper) -> None:
         """Adopts an algorithm, which may replace an earlier one. All ranks call it before they draw the same batch."""
         self.algorithm = algorithm
         settings = getattr(algorithm, "settings", None)  # Only some algorithms have the options read below.

@@ -8,7 +8,6 @@ sends each gradient as soon as `backward()` has computed it, and the metadata se
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
@@ -21,20 +20,7 @@ from pushreduce.algorithms.components.control_counters import CountedMessage
 from pushreduce.algorithms.components.learning_rate_check import LearningRateCheck
 from pushreduce.communication.interface.handles import Handle
 from pushreduce.compression.error_feedback import views_of
-
-
-def dense_gradient(parameter: nn.Parameter) -> torch.Tensor:
-    """Returns a parameter's gradient, which must exist. A sparse `.grad` is made dense, since ranks have different
-    rows.
-    """
-    gradient = parameter.grad
-    assert gradient is not None
-    if gradient.is_sparse:
-        warnings.warn(
-            "sparse gradients are averaged as dense ones: sparse=False saves the conversion", stacklevel=2
-        )
-        parameter.grad = gradient = gradient.to_dense()
-    return gradient
+from pushreduce.compression.gradient_sender import dense_gradient
 
 
 def own_gradients(parameters: Sequence[nn.Parameter], num_samples: float) -> dict[int, torch.Tensor]:

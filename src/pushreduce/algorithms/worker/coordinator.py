@@ -28,6 +28,7 @@ import torch
 
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.group import group_of
+from pushreduce.algorithms.base.shares import Stepper
 from pushreduce.algorithms.base.waiting import Wait, Waits
 from pushreduce.algorithms.worker.direct import DirectMessages, open_direct_messages
 from pushreduce.algorithms.worker.stopwatch import Stopwatch
@@ -237,8 +238,11 @@ class Coordinator:
         self.has_gathered_features = False
         """Whether one of those matrices has needed a gradient, as in a contrastive loss."""
         self._has_time_limit = True
+        self.other_steppers: list[Stepper] = []
+        """The means of divided steps. The stopwatch follows them too, but they need no drains."""
         self.stopwatch = Stopwatch(
-            communicator, lambda: [member.algorithm for member in self.members.values()]
+            communicator,
+            lambda: [*(member.algorithm for member in self.members.values()), *self.other_steppers],
         )
         self._position = Position()
         self._activity: _Activity | None = None

@@ -6,14 +6,14 @@ import os
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Literal
 
 import torch
 
-from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.progress import DeviceTimer
+from pushreduce.algorithms.base.shares import Stepper
 from pushreduce.communication.interface.communicator import Communicator
 
 Cause = Literal["link", "calls", "arithmetic", "bookkeeping", "set_up", "evaluation", "divided_evaluation"]
@@ -68,7 +68,7 @@ class Stopwatch:
         algorithms: Returns the running algorithms, whose `stats` it adds to the totals.
     """
 
-    def __init__(self, communicator: Communicator, algorithms: Callable[[], Iterable[Algorithm]]) -> None:
+    def __init__(self, communicator: Communicator, algorithms: Callable[[], Iterable[Stepper]]) -> None:
         self.clock = communicator.clock
         self._algorithms = algorithms
         self._totals = Totals()
@@ -145,6 +145,10 @@ class Stopwatch:
             if not self._depth:  # The block's waits for a core are not the script's.
                 self._last_core_wait = self._core_wait()
 
+    def keeping_books(self, device: torch.device) -> AbstractContextManager[None]:
+        """Returns a context whose time counts as pushreduce's own. A GPU goes on computing in that time."""
+        return nullcontext() if device.type == "cuda" else self.during("bookkeeping")
+
     @contextmanager
     def setting_up(self) -> Iterator[None]:
         """Books the block's time to `set_up`, including that of nested blocks."""
@@ -192,7 +196,7 @@ class Stopwatch:
             raise
         timer.exit()
 
-    def skip_stats_of(self, algorithm: Algorithm) -> None:
+    def skip_stats_of(self, algorithm: Stepper) -> None:
         """Leaves out the times that an algorithm has so far, which it has taken over from an earlier one."""
         self._last_stats.pop(algorithm.number, None)
 

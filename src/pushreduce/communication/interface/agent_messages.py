@@ -78,6 +78,10 @@ class Ready(Struct, frozen=True, tag=True):
     resumption: Resumption
 
 
+class HandsOverState(Struct, frozen=True, tag=True):
+    """The script can save its state on demand, which it did not yet know when it sent `Ready`."""
+
+
 class TimeLeft(Struct, frozen=True, tag=True):
     """The script's estimate of the remaining training time."""
 
@@ -139,5 +143,7 @@ class Interruption(Struct, frozen=True, tag=True):
     """Whether this host leaves the job, so that even a script that needs no other rank must stop."""
 
 
-FromRank = Ready | TimeLeft | Utilisation | Ending | Stopped | Disconnected | UsesStates | Failed
+FromRank = (
+    Ready | HandsOverState | TimeLeft | Utilisation | Ending | Stopped | Disconnected | UsesStates | Failed
+)
 ToRank = RendezvousInfo | Interruption

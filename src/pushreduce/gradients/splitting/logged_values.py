@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 
 import torch
 
+from pushreduce.gradients.micro_batches import DividedMicroBatches
 from pushreduce.gradients.splitting.equivalence_check import as_logged, is_zero
 from pushreduce.gradients.splitting.split import MEAN_OVER_ROWS, Operation, Reduction, RowSlice, combined
-from pushreduce.optimizer.batches.micro_batches import DividedMicroBatches
 
 
 class MicroBatchId(NamedTuple):
@@ -120,7 +120,7 @@ class LoggedValues:
             call: The name of this collective call, which appears in the error if a rank makes a different one.
             own: Any further value of this rank. The second result lists these values in rank order.
         """
-        by_rank = self._divider.worker.coordinator.all_gather_object(call, (self._terms, own))
+        by_rank = self._divider.coordinator.all_gather_object(call, (self._terms, own))
         terms_by_rank, gathered = zip(*by_rank, strict=True)
         self._terms = []
         self.own_sums.clear()
@@ -146,13 +146,15 @@ class LoggedValues:
         if first.operation is None:
             # Zeros give zeros under any reduction, so a guess cannot make them inexact.
             if not all(is_zero(term.value) for term in terms):
-                self._divider.say_once(
+                self._divider.notices.say(
                     f"warning: the logged {first.name!r} may differ from one machine's, because it is taken for a mean "
                     "over the rows of each micro-batch. That does not change the gradients"
                 )
             return _guessed(terms)
         if first.operation == "first" and any(term.value != first.value for term in terms[1:]):
-            self._divider.note_difference(f"the slices of a micro-batch have disagreed on {first.name!r}")
+            self._divider.notices.note_difference(
+                f"the slices of a micro-batch have disagreed on {first.name!r}"
+            )
         return combined(first.operation, [term.weighted() for term in terms])
 
 

@@ -17,10 +17,10 @@ from typing import Any
 from pushreduce import torch_private
 from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.communication.runtime.job.own_code import is_library_code
+from pushreduce.gradients.micro_batches import DividedMicroBatches
 from pushreduce.gradients.splitting.equivalence_check import Verdict, check_equivalence, common_to
 from pushreduce.gradients.splitting.rows import Count, Layout, size_of
 from pushreduce.gradients.splitting.split import Split
-from pushreduce.optimizer.batches.micro_batches import DividedMicroBatches
 
 _ENOUGH_MICRO_BATCHES = 4
 """The number of micro-batches per rank from which they stay whole, since splitting would hardly improve the balance."""
@@ -108,6 +108,7 @@ class SplitPolicy:
             begins_epoch: Whether the step is the first of an epoch.
             is_last: Whether the step is known to be the last of the training.
         """
+        self._divider.combiner.begin_step()  # A check needs the same weights on all ranks.
         self._num_steps += 1
         self._global_step = global_step
         self._divider.note_sizes(map(size_of, micro_batches))
@@ -154,15 +155,14 @@ class SplitPolicy:
         A hook may exist on only some ranks, so they can act on it only in a step in which they compare their hooks.
         It is collective in those steps. In the others, it reports the hook as a difference, and returns "".
         """
-        worker = self._divider.worker
         own_name = self._own_hooked_weight()
         if is_compared:
-            names_by_rank: list[str] = worker.coordinator.all_gather_object(
+            names_by_rank: list[str] = self._divider.coordinator.all_gather_object(
                 "the comparison of hooks", own_name
             )
             return max(names_by_rank)
         if own_name:
-            self._divider.note_difference(
+            self._divider.notices.note_difference(
                 f"the gradient hook of {own_name} sees parts of micro-batches for some steps "
                 "(register it before the training)"
             )
@@ -171,7 +171,7 @@ class SplitPolicy:
     def _own_hooked_weight(self) -> str:
         """Returns the name of a trainable weight that has a gradient hook of the script on this rank, or ""."""
         hooks: dict[int, object] = {}
-        for name, weight in self._divider.worker.model.named_parameters():
+        for name, weight in self._divider.model.named_parameters():
             for hook in torch_private.gradient_hooks_of(weight) if weight.requires_grad else ():
                 # Every weight has hooks of pushreduce, and tracing their origin in every step would take too long.
                 if id(hook) not in self._library_hooks and not is_library_code(hook):
@@ -189,13 +189,15 @@ class SplitPolicy:
 
     def _run_check(self, inputs: Any, run: Callable[[Any], Any]) -> None:
         """Tries to split one micro-batch, and changes the policy's state by all ranks' verdicts. It is collective."""
-        worker = self._divider.worker
+        divider = self._divider
         # The check's gradients must not be averaged between the ranks.
-        with worker.no_sync(), worker.coordinator.stopwatch.setting_up():
+        with divider.combiner.accumulating(), divider.coordinator.stopwatch.setting_up():
             local_verdict = check_equivalence(
-                self._layout, inputs, run, worker.model, self._owners, self._max_check_rows
+                self._layout, inputs, run, divider.model, self._owners, self._max_check_rows
             )
-        verdicts: list[Verdict] = worker.coordinator.all_gather_object("the equivalence check", local_verdict)
+        verdicts: list[Verdict] = divider.coordinator.all_gather_object(
+            "the equivalence check", local_verdict
+        )
         self._max_check_rows = min(verdict.max_rows for verdict in verdicts)
         # A verdict has an obstacle if the check had to stop early, as after an error in a pass.
         if failed := next((verdict for verdict in verdicts if verdict.obstacle), None):
@@ -210,7 +212,7 @@ class SplitPolicy:
             # An error does not show that a step was inexact.
             self._has_split_unchecked &= failed.changes_buffers
             if failed.changes_weights:  # The check could not undo that.
-                self._divider.note_difference(
+                self._divider.notices.note_difference(
                     f"{failed.obstacle}, and an equivalence check has added one such pass"
                 )
             self._keep_whole(failed.obstacle, changes_buffers=failed.changes_buffers)
@@ -232,7 +234,7 @@ class SplitPolicy:
         `passed` lists the reductions that have fitted in all checks, for the gradient and each logged value.
         """
         self._passed = passed
-        self._divider.rely_on_checks()
+        self._divider.notices.describe(rests_on_checks=True)
         # Where several reductions fit, the first is the one that losses use most often.
         value_reductions = {name: fits[0] for name, fits in passed.values.items()}
         self.split = Split(self._layout, passed.gradient[0], value_reductions)
@@ -244,7 +246,7 @@ class SplitPolicy:
         """Returns a clause that names the gradient or the value which no reduction fits, or "" if there is none."""
         if not verdict.gradient:  # This is the list of the reductions that fit the gradient.
             has_low_precision = any(
-                parameter.element_size() < 4 for parameter in self._divider.worker.model.parameters()
+                parameter.element_size() < 4 for parameter in self._divider.model.parameters()
             )
             cause = (
                 "weights in 16 bits round too coarsely"
@@ -272,7 +274,7 @@ class SplitPolicy:
         self.split = None
         divider.count_rows(self._num_micro_batches)  # Each whole micro-batch counts as one row.
         if self._has_split_unchecked:
-            divider.note_difference(
+            divider.notices.note_difference(
                 f"earlier micro-batches were split by rows, which an equivalence check in step "
                 f"{self._global_step} showed to be inexact"
             )
@@ -281,7 +283,7 @@ class SplitPolicy:
             return
         # An idle rank's buffers would be outdated, so it is better that it computes the same as the others.
         # A single micro-batch is computed everywhere too, which spares the rounding and the sending of its gradient.
-        if self._num_micro_batches == 1 or changes_buffers or has_batch_statistics(divider.worker.model):
+        if self._num_micro_batches == 1 or changes_buffers or has_batch_statistics(divider.model):
             divider.repeat_everywhere()
         divider.note_idle_ranks(
             f"micro-batches cannot be split by rows ({obstacle})",

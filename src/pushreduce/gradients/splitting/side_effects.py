@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
+from pushreduce.gradients.micro_batches import DividedMicroBatches
 from pushreduce.gradients.splitting.saved_state import SavedState
-from pushreduce.optimizer.batches.micro_batches import DividedMicroBatches
 from pushreduce.optimizer.batches.random_state import Generators
 from pushreduce.settings.error_text import listed
 
@@ -76,26 +76,28 @@ class SideEffects:
         if not self._is_watching:
             yield
             return
-        state = SavedState(divider.worker.model, self._owners, has_filled_caches=self._num_steps > 1)
+        state = SavedState(divider.model, self._owners, has_filled_caches=self._num_steps > 1)
         yield
         local_effects = (
             self._has_drawn,
             state.changed_buffers(),
-            state.changed_weights(divider.worker.updates.norm_limits.weights),
+            state.changed_weights(divider.combiner.shared_writes),
             state.changed_attributes(self._merged),
         )
-        by_rank = divider.worker.coordinator.all_gather_object("the side effects of a step", local_effects)
+        by_rank = divider.coordinator.all_gather_object("the side effects of a step", local_effects)
         have_drawn, buffers, weights, attributes = zip(*by_rank, strict=True)
         if any(have_drawn):
-            divider.note_difference("random draws such as dropout differ")
+            divider.notices.note_difference("random draws such as dropout differ")
         if divider.is_repeated_everywhere:  # Every rank computes all micro-batches, as one machine does.
             return
         if names := self._new_among(buffers):
-            divider.note_difference(f"the buffers {names} are updated from each host's own micro-batches")
+            divider.notices.note_difference(
+                f"the buffers {names} are updated from each host's own micro-batches"
+            )
         if names := self._new_among(weights):
-            divider.note_difference(f"each host's own passes change the weights {names}")
+            divider.notices.note_difference(f"each host's own passes change the weights {names}")
         if names := self._new_among(attributes):
-            divider.note_difference(f"the values in {names} come from each host's own passes")
+            divider.notices.note_difference(f"the values in {names} come from each host's own passes")
 
     def _new_among(self, names_by_rank: Sequence[Sequence[str]]) -> str:
         """Returns the names that have not been reported yet, and marks them as reported.

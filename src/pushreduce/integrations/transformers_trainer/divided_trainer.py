@@ -17,7 +17,7 @@ from contextlib import ExitStack, contextmanager
 from functools import cached_property, partial
 from itertools import islice
 from statistics import fmean
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import torch
 from accelerate.data_loader import prepare_data_loader
@@ -27,10 +27,12 @@ from transformers.trainer import Trainer
 from transformers.trainer_utils import seed_worker
 
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.gradients.mean_gradient import MeanGradient
+from pushreduce.gradients.micro_batches import DividedMicroBatches
+from pushreduce.gradients.named_algorithm import Synchroniser, combiner_of, successor_of
+from pushreduce.gradients.passes import DividedPasses
 from pushreduce.gradients.splitting.rows import with_new_containers
 from pushreduce.gradients.splitting.split import RowSlice
-from pushreduce.gradients.splitting.step import DividedStep
-from pushreduce.integrations.accelerate import distributed_optimizer_in
 from pushreduce.integrations.transformers_trainer.data_order import (
     ShardedOrder,
     SharedGenerators,
@@ -49,8 +51,8 @@ from pushreduce.integrations.transformers_trainer.stages import (
     counting_tokens_once,
     stages_of,
 )
-from pushreduce.optimizer.batches.micro_batches import DividedMicroBatches
 from pushreduce.optimizer.collectives import objects
+from pushreduce.optimizer.optimizer import DistributedOptimizer
 from pushreduce.overrides import overriding
 
 if TYPE_CHECKING:
@@ -78,6 +80,15 @@ def replaced_method_clause(trainer: Trainer, *names: str) -> str:
 def _without_gathering(values: Any, **_: object) -> Any:
     """Stands in for Accelerate's gathering functions, and returns only this rank's values."""
     return torch.atleast_1d(values) if torch.is_tensor(values) else values
+
+
+class Holder(Protocol):
+    """Holds what keeps the ranks' models together, from the time at which the trainer's loop creates its optimizer."""
+
+    synchroniser: Synchroniser | None
+
+    def continue_with(self, successor: DistributedOptimizer) -> None:
+        """Makes the trainer step this wrapper of its plain optimizer."""
 
 
 class MicroBatch(NamedTuple):
@@ -110,16 +121,18 @@ class DividedTrainer:
 
     Args:
         checkpoint: The folder from which the trainer resumes, or None.
+        holder: The trainer's `PushReduceCallback`.
     """
 
     _is_aware = True
     """Whether the trainer knows of the other ranks, so that its passes may make collective calls."""
 
-    def __init__(self, trainer: Trainer, checkpoint: str | None) -> None:
+    def __init__(self, trainer: Trainer, checkpoint: str | None, holder: Holder) -> None:
         check_attributes(trainer)  # It refuses a release of Transformers that lacks what pushreduce wraps.
         self._trainer = trainer
         self._stages = stages_of(trainer)
         self._checkpoint = checkpoint
+        self._holder = holder
         self._rank: int = trainer.accelerator.process_index
         self._num_ranks: int = trainer.accelerator.num_processes
         self._given_accumulation: int = trainer.args.gradient_accumulation_steps
@@ -175,17 +188,15 @@ class DividedTrainer:
     @cached_property
     def _divider(self) -> DividedMicroBatches:
         """The object that assigns the micro-batches to the ranks, and combines their gradients."""
-        optimizer = distributed_optimizer_in(self._trainer.optimizer)
-        assert optimizer is not None
-        assert isinstance(optimizer.batches.divider, DividedMicroBatches)
-        return optimizer.batches.divider
+        assert self._holder.synchroniser is not None
+        return DividedMicroBatches(combiner_of(self._holder.synchroniser), self._job_accumulation)
 
     @cached_property
-    def _step(self) -> DividedStep:
+    def _step(self) -> DividedPasses:
         """This rank's share of the steps. `_divider` exists only once the loop has made its optimizer."""
         merged = merged_attributes(self._trainer)
         may_communicate = self._is_aware and not self._has_known_loss
-        return DividedStep(self._divider, [self._trainer], merged, may_communicate=may_communicate)
+        return DividedPasses(self._divider, [self._trainer], merged, may_communicate=may_communicate)
 
     @cached_property
     def _logs(self) -> PassLogs:
@@ -398,6 +409,7 @@ class DividedTrainer:
         is_last_of_step = trainer.accelerator.sync_gradients
         if not is_last_of_step:
             return torch.zeros((), device=trainer.args.device)
+        self._hand_over_if_due()
         for trained in (model, trainer.optimizer):
             # A rank without a local batch would stay in an evaluation's mode.
             if hasattr(trained, "train"):
@@ -411,11 +423,19 @@ class DividedTrainer:
         run = partial(original, model)
         compute = self._compute_generated if self._generates_batches else self._compute
         losses = compute(run)
-        self._has_mean_gradient = self._divider.worker.has_mean_gradient
+        self._has_mean_gradient = self._divider.combiner.has_mean_gradient
         self._note_differences()
         trainer.accelerator.sync_gradients = True  # A pass may have cleared it.
         self._collected = []
         return self._loss_of_step(losses)
+
+    def _hand_over_if_due(self) -> None:
+        """Continues with an algorithm if `auto` must leave the default step. See `successor_of`."""
+        mean = self._divider.combiner
+        if isinstance(mean, MeanGradient) and (successor := successor_of(mean)) is not None:
+            self._logs.merge()
+            self._holder.continue_with(successor)
+            del self._divider, self._step, self._logs  # They are built again for the successor.
 
     def _compute(self, training_step: Callable[..., Any]) -> list[torch.Tensor]:
         """Runs this rank's passes of the collected micro-batches, and returns their weighted losses.
@@ -478,15 +498,21 @@ class DividedTrainer:
         """Reports how the step that was just computed differs from that of one process."""
         divider = self._divider
         if self._whole_loader is None:
-            divider.note_difference("each rank draws its own micro-batches, as under DDP")
+            divider.notices.note_difference("each rank draws its own micro-batches, as under DDP")
             return
         if not self._is_aware:
             if clause := self._own_step_clause:
-                divider.note_difference(f"{clause}, which sees only one rank's part of each step's gradient")
+                divider.notices.note_difference(
+                    f"{clause}, which sees only one rank's part of each step's gradient"
+                )
         elif self._reason_for_equal_sizes:
-            divider.note_difference(f"{self._reason_for_equal_sizes}, which sees only one rank's passes")
+            divider.notices.note_difference(
+                f"{self._reason_for_equal_sizes}, which sees only one rank's passes"
+            )
         elif divider.communicates:  # A pass has made a collective call.
-            divider.note_difference("the loss gathers values from several micro-batches, as under DDP")
+            divider.notices.note_difference(
+                "the loss gathers values from several micro-batches, as under DDP"
+            )
         self._step.note_hooks(
             between_passes=self._own_callbacks("on_substep_end") if len(self._collected) > 1 else (),
             before_update=self._own_callbacks("on_pre_optimizer_step"),
@@ -563,7 +589,7 @@ class DividedTrainer:
         """Wraps `_maybe_log_save_evaluate`, to first merge what the passes of all ranks have logged if that is due."""
         self._logs.merge_if_due()
         if self._trainer.control.should_log and not self._has_mean_gradient:
-            self._divider.say_once(
+            self._divider.notices.say(
                 "the logged grad_norm is that of one rank's part of a step, because this algorithm has the mean "
                 "gradient only later"
             )
@@ -575,7 +601,5 @@ class DividedTrainer:
         `unlogged` is this rank's sum of losses since the last log, which the trainer then adds to `train_loss`.
         """
         self._logs.merge()
-        unlogged_by_rank = self._divider.worker.coordinator.all_gather_object(
-            "the end of train()", float(unlogged)
-        )
+        unlogged_by_rank = self._divider.coordinator.all_gather_object("the end of train()", float(unlogged))
         unlogged.fill_(fmean(unlogged_by_rank))

@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from pushreduce.gradients.passes import DividedPasses
 from pushreduce.gradients.splitting.equivalence_check import as_logged
 from pushreduce.gradients.splitting.logged_values import MicroBatchId
-from pushreduce.gradients.splitting.step import DividedStep
 from pushreduce.overrides import overriding
 
 if TYPE_CHECKING:
@@ -135,7 +135,7 @@ class PassLogs:
     In each step, every rank calls `begin_step` before its passes, and `merge_if_due` after them.
     """
 
-    def __init__(self, trainer: Trainer, step: DividedStep) -> None:
+    def __init__(self, trainer: Trainer, step: DividedPasses) -> None:
         self._trainer = trainer
         self._divider = step.divider
         self._values = step.logged
@@ -155,7 +155,7 @@ class PassLogs:
     def log_own(self, logs: dict[str, Any]) -> None:
         """Logs values of this rank's pass that cannot be merged, and tells the user that they are partial."""
         first_name = next(iter(logs))
-        self._divider.say_once(
+        self._divider.notices.say(
             f"the logged {first_name!r} covers only one rank's passes, because it is no number"
         )
         self._log_in_step(self._trainer.state.global_step, logs)

@@ -8,6 +8,6 @@ There are two policies for the batches that one machine's loader would yield:
 | `queued.py` | Take unequal steps, and are assigned their batches from a queue | `queued_loop.py` |
 
 `script.py` chooses the divider for a `DistributedOptimizer`, and `divider.py` is the interface between the two.
-`loader.py` connects a script's `DataLoader` to either policy. A trainer whose ranks all have the micro-batches of
-each step uses `micro_batches.py`. `divided_script.py` has what such a trainer shares with a divided loop.
+`loader.py` connects a script's `DataLoader` to either policy. `divided_script.py` has what a divided loop
+shares with a `DividedStep` under a named algorithm.
 """

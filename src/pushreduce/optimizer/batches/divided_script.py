@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from pushreduce.communication.interface.errors import CoordinationError
 from pushreduce.communication.interface.handles import Handle
-from pushreduce.communication.runtime.notices import say_above_bars
 from pushreduce.optimizer.batches.divided import DividedBatches
 from pushreduce.optimizer.batches.divider import BatchDivider
+from pushreduce.optimizer.batches.notices import Notices
 from pushreduce.optimizer.choice.automatic_choice import AutomaticChoice
 from pushreduce.optimizer.guards.worker import GuardedWorker
 from pushreduce.optimizer.speed.step_clock import StepClock
@@ -35,13 +35,12 @@ class DividedScript(DividedBatches, BatchDivider):
         super().__init__(worker, batch_size, wait=self._wait_for_speeds)
         self.clock = clock
         self._automatic = automatic
-        self.differences: list[str] = []
-        self._notices: set[str] = set()
+        self.notices = Notices(self.ranks, automatic)
         self.set_least_rows(0)
         if automatic is not None:
             automatic.shares = self.shares
         elif not worker.algorithm.follows_shares:  # The algorithm does not allow unequal local batches.
-            self._say(
+            self.notices.say(
                 "this algorithm divides each batch equally, and its result is not that of one machine: choose "
                 "the algorithm auto for that"
             )
@@ -59,39 +58,11 @@ class DividedScript(DividedBatches, BatchDivider):
                 batch_size=self.batch_size, least_rows=least, computed_rows=computed_rows
             )
 
-    def note_difference(self, clause: str) -> None:
-        """Tells the user of a difference from one machine, such as other dropout masks, unless it has been noted.
-
-        The clause completes "unlike on one machine, ...". If the line about the model has yet to come, the clause is
-        printed there.
-        """
-        if clause in self.differences:
-            return
-        self.differences.append(clause)
-        if self._automatic is not None:
-            self._automatic.describe(differences=tuple(self.differences))
-        if not self._awaits_line_about_model:
-            self._say(f"unlike on one machine, {clause}")
-
-    def rely_on_checks(self) -> None:
-        """Notes that only equivalence checks have shown the division to be exact, so that the user is told."""
-        if self._automatic is not None:
-            self._automatic.describe(rests_on_checks=True)
-
     def note_loss_scaling(self) -> None:
         """Notes the difference that a `GradScaler` causes."""
-        self.note_difference("an overflow in float16 may skip other samples, or shift the schedule by a step")
-
-    @property
-    def _awaits_line_about_model(self) -> bool:
-        """Whether the line that says which model the job gives has yet to be printed."""
-        return self._automatic is not None and not self._automatic.has_named_model
-
-    def say_once(self, notice: str) -> None:
-        """Prints a notice on rank 0, unless it has been printed before."""
-        if notice not in self._notices:
-            self._notices.add(notice)
-            self._say(notice)
+        self.notices.note_difference(
+            "an overflow in float16 may skip other samples, or shift the schedule by a step"
+        )
 
     def expect_steps(self, num_steps: float, num_completed: int) -> None:
         """Takes a trainer's count of all its steps, if that is positive, and of those that it has completed.
@@ -101,18 +72,6 @@ class DividedScript(DividedBatches, BatchDivider):
         self.clock.num_earlier_steps = num_completed - self.clock.num_steps
         if self._automatic is not None and num_steps > 0:
             self._automatic.describe(num_steps=max(num_steps - self.clock.num_earlier_steps, 1))
-
-    def announce_equal_sizes(self) -> None:
-        """Tells the user that collective calls keep the local batches from following the ranks' speeds."""
-        self._say(
-            "the ranks compute equal parts of each batch, because the model or its loss makes collective calls: "
-            "remove those to let a fast host compute more"
-        )
-
-    def _say(self, notice: str) -> None:
-        """Prints a notice on rank 0 of a job with several ranks."""
-        if self.ranks.rank == 0 and self.ranks.size > 1:
-            say_above_bars(f"pushreduce: {notice}")
 
     def _wait_for_speeds(self, handle: Handle) -> None:
         """Waits for an exchange of speeds. Raises CoordinationError if a rank has stopped too early to take part."""
@@ -136,8 +95,7 @@ class DividedScript(DividedBatches, BatchDivider):
 
     def close(self) -> None:
         """Completes all exchanges of speeds. It first prints the noted differences, if no line has done so."""
-        if self._awaits_line_about_model and self.differences:
-            self._say(f"unlike on one machine, {'; '.join(self.differences)}")
+        self.notices.close()
         steps_by_rank = self.worker.coordinator.all_gather_object("close()", self.shares.num_steps)
         self.settle_at(max(steps_by_rank))
 

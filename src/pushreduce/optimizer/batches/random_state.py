@@ -57,7 +57,7 @@ class Generators:
             *(generator.get_state().numpy().tobytes() for generator in self._of_torch),
         ]
 
-    def _set(self, state: State) -> None:
+    def set_state(self, state: State) -> None:
         """Puts all generators into a state that `state` has returned, on this rank or another."""
         of_python, of_numpy, *of_torch = state
         name, keys, position, has_gauss, gauss = of_numpy
@@ -79,13 +79,13 @@ class Generators:
         """
         own = self.state()
         restored = {index for index in range(_NUM_GLOBAL) if own[index] != shared[index]}
-        self._set(shared)
+        self.set_state(shared)
         try:
             yield
         finally:
             before = list(shared)
             shared[:] = self.state()
-            self._set([own[index] if index in restored else state for index, state in enumerate(shared)])
+            self.set_state([own[index] if index in restored else state for index, state in enumerate(shared)])
             reseed(0, [index in restored and shared[index] != before[index] for index in range(_NUM_GLOBAL)])
 
     def iterate[T](self, items: Iterator[T], shared: State) -> Iterator[T]:
@@ -117,4 +117,4 @@ class Generators:
         try:
             yield
         finally:
-            self._set(before)
+            self.set_state(before)

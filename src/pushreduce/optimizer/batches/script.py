@@ -6,7 +6,7 @@ samplers or a prepared loader supplies its batches.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from torch.optim import Optimizer
@@ -25,7 +25,6 @@ from pushreduce.optimizer.batches.divider import BatchDivider
 from pushreduce.optimizer.batches.loader import batch_size_of, describe_loader, reads_whole_batches
 from pushreduce.optimizer.batches.loop.divided_loader import CollatingLoader, DividedLoader
 from pushreduce.optimizer.batches.loop.divided_loop import DividedLoop, whole_number
-from pushreduce.optimizer.batches.micro_batches import DividedMicroBatches
 from pushreduce.optimizer.batches.queued_loop import QueuedLoop
 from pushreduce.optimizer.batches.unequal_speeds import EqualStepsNotice
 from pushreduce.optimizer.choice.automatic_choice import AutomaticChoice
@@ -84,7 +83,7 @@ class ScriptBatches:
 
     - `prepare` sets a `QueuedLoop` if the ranks take unequal steps, and otherwise a `DividedLoop`.
     - `divide_in_loop` sets a `DividedLoop`, also for a sampler.
-    - `divide_micro_batches` sets a `DividedMicroBatches`, for a trainer.
+    - `divide_with` sets the divider of a divided step.
     - `follow_ddp` sets the divider of a DDP script.
 
     Args:
@@ -112,10 +111,10 @@ class ScriptBatches:
         self.is_announced = is_announced
         self._has_own_pace = has_own_pace
         device = worker.algorithm.parameters.device
-        self._clock = meter.clock if meter else StepClock(worker.coordinator.stopwatch, device)
+        self.clock = meter.clock if meter else StepClock(worker.coordinator.stopwatch, device)
         self._is_resumed = False
         self._meter = meter or self._new_meter()
-        self._notice = EqualStepsNotice(worker, self._clock, is_automatic=automatic is not None)
+        self._notice = EqualStepsNotice(worker, self.clock, is_automatic=automatic is not None)
         """The notice that tells the user how much time equal batches waste on ranks of unequal speeds."""
         self.divider: BatchDivider = _OwnBatches(optimizer, worker, is_divided=is_announced)
         self.schedule_check: ScheduleCheck | None = None
@@ -128,7 +127,7 @@ class ScriptBatches:
         is_wanted = self._automatic is not None or has_agent()
         if not (is_wanted and self._worker.live is None and can_send_directly(coordinator.communicator)):
             return None
-        meter = SpeedMeter(coordinator, self._clock)
+        meter = SpeedMeter(coordinator, self.clock)
         if self._automatic is None:
             meter.begin_named_algorithm()
         return meter
@@ -212,7 +211,7 @@ class ScriptBatches:
             self._automatic.divide_batches(self._worker)
         self.divider = loop = DividedLoop(
             self._worker,
-            self._clock,
+            self.clock,
             self._automatic,
             self._optimizer,
             batch_size,
@@ -223,9 +222,17 @@ class ScriptBatches:
         self._worker.has_sampler = True
         return loop
 
-    def divide_micro_batches(self, count: int) -> DividedMicroBatches:
-        """Divides the `count` micro-batches of each step. The optimizer needs `divide_batches=True`."""
-        self.divider = divider = DividedMicroBatches(self._worker, self._clock, self._automatic, count)
+    def divide_with[D: DividedScript](
+        self, new_divider: Callable[[GuardedWorker, StepClock, AutomaticChoice | None], D]
+    ) -> D:
+        """Makes a divided step compute the gradients, and returns its divider."""
+        if self._worker.has_sampler or isinstance(self.divider, DividedScript):
+            raise UsageError(
+                "the optimizer has its batches already: give it either to one DividedStep, or a loader to prepare()"
+            )
+        if self._automatic is not None:
+            self._automatic.divide_batches(self._worker)
+        self.divider = divider = new_divider(self._worker, self.clock, self._automatic)
         return divider
 
     def follow_ddp(self, divider: BatchDivider) -> None:
@@ -252,10 +259,10 @@ class ScriptBatches:
         self._worker.refuse_closed()
         if self.schedule_check is not None:
             self.schedule_check.before_step()
-        if not self._clock.num_steps:
-            self._clock.num_earlier_steps = self._clock.num_earlier_steps or steps_in_state(self._optimizer)
+        if not self.clock.num_steps:
+            self.clock.num_earlier_steps = self.clock.num_earlier_steps or steps_in_state(self._optimizer)
             loaded = self._worker.loaded
-            self._is_resumed = bool(self._clock.num_earlier_steps or (loaded and loaded.samples))
+            self._is_resumed = bool(self.clock.num_earlier_steps or (loaded and loaded.samples))
             if self._automatic is not None:
                 self._automatic.is_resumed = self._is_resumed
         with self._worker.keeping_books():
@@ -264,12 +271,12 @@ class ScriptBatches:
             self.divider.take_step(num_samples, is_usable=is_usable)
         # A choice is made by these times, which arrive a step or two late unless the clock waits for the GPU.
         awaits_choice = self._automatic is not None and not self._automatic.is_final
-        self._clock.end_step(waits_for_gpu=awaits_choice, num_samples=float(num_samples or 1))
+        self.clock.end_step(waits_for_gpu=awaits_choice, num_samples=float(num_samples or 1))
         with self._worker.keeping_books():
             self.divider.after_step()
             self._report_speed()
             if self._automatic is not None:
-                self._automatic.after_step(self._worker, self._clock)
+                self._automatic.after_step(self._worker, self.clock)
         if self._meter is not None:
             self._worker.utilisation.speed_up = self._meter.speed_up
         if self.schedule_check is not None:
@@ -301,7 +308,7 @@ class ScriptBatches:
         if self._automatic is not None:
             return self._automatic.job
         if isinstance(self.divider, DividedScript):
-            return Job(differences=tuple(self.divider.differences))
+            return Job(differences=tuple(self.divider.notices.differences))
         return None
 
     def _at_drain(self) -> None:

@@ -50,10 +50,10 @@ class Chosen(NamedTuple):
 
 
 class Takeover(NamedTuple):
-    """What is known of a DDP script when an algorithm takes over from DDP."""
+    """What is known of a job when an algorithm takes over from DDP, or from a divided step's own mean."""
 
     job: Job
-    meter: SpeedMeter
+    meter: SpeedMeter | None
 
 
 class AutomaticChoice:
@@ -155,7 +155,7 @@ class AutomaticChoice:
         if warning and ranks.rank == 0:
             warnings.warn(warning, stacklevel=1)
 
-    def _announce(self, worker: GuardedWorker, choice: Choice, when: str = "") -> None:
+    def announce(self, worker: GuardedWorker, choice: Choice, when: str = "") -> None:
         """Prints a choice and switches the drained worker to it. It is collective."""
         # Comparing frozen weights between the ranks takes seconds per gigabyte. But a script may update them from the
         # trained ones, so they are known to be equal only if those have been.

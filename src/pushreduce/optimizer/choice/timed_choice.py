@@ -126,7 +126,7 @@ class TimedChoice(AutomaticChoice):
             if self._num_timed < self._num_steps_to_time():  # The steps have left less room than was assumed.
                 return
             self._communicator.explain_slow_link()
-            self._announce(worker, self._choose())
+            self.announce(worker, self._choose())
 
     def _num_steps_to_time(self) -> int:
         """Returns how many steps to time before the choice is made.

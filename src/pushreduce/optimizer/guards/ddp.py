@@ -29,6 +29,8 @@ from pushreduce.uncompiled import uncompiled
 
 _synchronisers: WeakSet[ScriptWorker] = WeakSet()
 """The workers that synchronise some parameters instead of DDP."""
+_divided_models: WeakSet[nn.Module] = WeakSet()
+"""The models whose gradients a divided step averages instead of DDP."""
 _wrappers: WeakSet[DistributedDataParallel] = WeakSet()
 
 
@@ -184,11 +186,8 @@ def watch_wrappers() -> None:
             return
         # These include rank-local parameters, and those that have just been unfrozen.
         synchronisers = _synchronisers_of(model)
-        covered = {
-            parameter
-            for synchroniser in synchronisers
-            for parameter in synchroniser.conventions.model.parameters()
-        }
+        models = [*_divided_models, *(synchroniser.conventions.model for synchroniser in synchronisers)]
+        covered = {parameter for each in models for parameter in each.parameters()}
         if type(parent) is DistributedDataParallel and all(
             parameter in covered for parameter in model.parameters() if parameter.requires_grad
         ):
@@ -232,6 +231,25 @@ def register(synchroniser: ScriptWorker, model: nn.Module) -> None:
 
 def unregister(synchroniser: ScriptWorker) -> None:
     _synchronisers.discard(synchroniser)
+
+
+def keep_wrappers_passive(model: nn.Module) -> None:
+    """Makes later DDP wrappers of a divided step's model passive, and raises UsageError if it has an active one."""
+    watch_wrappers()
+    own = set(model.parameters())
+    wrappers = [
+        module for module in [*model.modules(), *_wrappers] if isinstance(module, DistributedDataParallel)
+    ]
+    if any(not isinstance(each, PassiveDDP) and not own.isdisjoint(each.parameters()) for each in wrappers):
+        raise UsageError(
+            "the model is wrapped in DistributedDataParallel, but a divided step averages the gradients itself: remove "
+            "the wrapper"
+        )
+    _divided_models.add(model)
+
+
+def release_wrappers(model: nn.Module) -> None:
+    _divided_models.discard(model)
 
 
 def _synchroniser() -> str:

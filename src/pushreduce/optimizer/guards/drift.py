@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from typing import Protocol
 
 import torch
 
@@ -17,7 +18,6 @@ from pushreduce.communication.interface.flat import FlatParameters
 from pushreduce.communication.interface.handles import Handle
 from pushreduce.communication.interface.host_copy import HostCopy
 from pushreduce.communication.interface.remedies import remedy
-from pushreduce.optimizer.guards.parameters import ParameterSample
 from pushreduce.optimizer.guards.replaced_weights import watch_loads
 
 logger = logging.getLogger(__name__)
@@ -32,26 +32,44 @@ _STOP_AFTER_LOAD_ABOVE = 1e-3
 """The limit if only some ranks have loaded weights, as from a checkpoint that the other hosts lack."""
 
 
+class Sample(Protocol):
+    """The same few elements of each parameter on all ranks."""
+
+    parameters: list[torch.nn.Parameter]
+
+    def take(self) -> torch.Tensor:
+        """Returns a copy of their present values, of shape [parameters, elements]."""
+
+
+def average_replicas(communicator: Communicator, flat: FlatParameters, name: str) -> None:
+    """Gives all ranks the mean of their parameters. It is collective."""
+    payload = flat.new_payload()
+    flat.copy_to(payload)
+    flat.copy_from(communicator.average(payload, f"{name}.replicas", out=payload))
+
+
 class DriftCheck:
     """One rank's side of the check. A distance is a standard deviation over ranks, relative to the parameter's values.
 
     Args:
         name: The name under which the averages are posted.
         describe: Returns the name of a parameter for a message.
+        repair: Makes the parameters of all ranks equal. It is collective.
     """
 
     def __init__(
         self,
         communicator: Communicator,
-        flat: FlatParameters,
+        sample: Sample,
         name: str,
         describe: Callable[[torch.Tensor], str],
+        repair: Callable[[], None],
     ) -> None:
         self._communicator = communicator
         self._name = name
         self._describe = describe
-        self._flat = flat
-        self._sample = ParameterSample(flat)
+        self._sample = sample
+        self.repair = repair
         self._num_updates = self._posted_at = 0
         self._copy: HostCopy | None = None  # A GPU's sample is sent at the next update, when it has arrived.
         self._handle: Handle | None = None
@@ -59,18 +77,11 @@ class DriftCheck:
         self._repairs = communicator.can_mix_devices
         """Hosts with other devices or versions round an update differently, which is no mistake of the script."""
         self._may_warn = not self._repairs
-        self._is_stopped = False
         self._has_loaded = False
         watch_loads(self)
 
     def note_load(self, module: torch.nn.Module) -> None:
-        self._has_loaded |= not set(self._flat.parameters).isdisjoint(module.parameters())
-
-    def stop(self) -> None:
-        """Ends the checks and the repairs, because the replicas may differ from now on. All ranks must call it."""
-        self.settle()
-        self._distance = 0.0
-        self._is_stopped = True
+        self._has_loaded |= not set(self._sample.parameters).isdisjoint(module.parameters())
 
     def before_update(self) -> None:
         """Starts or evaluates a check if one is due. All ranks must call it equally often.
@@ -91,12 +102,6 @@ class DriftCheck:
         if is_early or self._num_updates % _EVERY_UPDATES == 0:
             self._post()
         self._num_updates += 1
-
-    def repair(self) -> None:
-        """Gives all ranks the mean of their parameters. It is collective."""
-        payload = self._flat.new_payload()
-        self._flat.copy_to(payload)
-        self._flat.copy_from(self._communicator.average(payload, f"{self._name}.replicas", out=payload))
 
     def check_now(self) -> None:
         """Checks the current parameters, and returns to frequent checks for the next updates. It is collective."""
@@ -126,25 +131,19 @@ class DriftCheck:
         if self._distance - before > (_STOP_AFTER_LOAD_ABOVE if have_only_some_loaded else _STOP_ABOVE):
             raise UsageError(
                 f"{what} by {100 * self._distance:.2g} %, and this algorithm averages only gradients: load and change "
-                "weights equally on all ranks, use one learning rate, and "
-                + remedy(
-                    "give DistributedOptimizer every optimizer",
-                    if_unchanged="step all optimizers on all ranks",
-                )
+                "weights equally on all ranks, use one learning rate, and step all optimizers on all ranks"
+                + remedy(". A DistributedOptimizer must wrap every optimizer", if_unchanged="")
             )
         if self._distance > _WARN_ABOVE and self._may_warn and self._communicator.rank == 0:
             self._may_warn = False
             logger.warning(
                 "%s by %.2g %%, although all ranks should hold the same model: check that they change weights and "
-                "learning rates in the same way%s",
+                "learning rates in the same way",
                 what,
                 100 * self._distance,
-                remedy("; consensus() makes them equal again", if_unchanged=""),
             )
 
     def _post(self) -> None:
-        if self._is_stopped:
-            return
         self.settle()
         self._copy = HostCopy(self._sample.take())
         self._posted_at = self._num_updates

@@ -20,7 +20,7 @@ from pushreduce.optimizer.guards.backward_counter import BackwardCounter
 from pushreduce.optimizer.guards.drift import DriftCheck
 from pushreduce.optimizer.guards.guard import Guard
 from pushreduce.optimizer.guards.master_weights import MasterWeights
-from pushreduce.optimizer.guards.norm_limits import NormLimits
+from pushreduce.optimizer.guards.norm_limits import norm_limits_of
 from pushreduce.optimizer.guards.rank_local import LocalParameters
 
 _COMPARED_PASSES = (13, 25)
@@ -50,7 +50,7 @@ class Updates(Guard):
     ) -> None:
         self._optimizer = algorithm.optimizer
         self._drift = drift
-        self.norm_limits = NormLimits(algorithm)
+        self.norm_limits = norm_limits_of(algorithm)
         self._parts = parts_of(self._optimizer)
         has_others = algorithm.communicator.size > 1
         self._needs_the_algorithm = has_others and not is_averaged_in_backward

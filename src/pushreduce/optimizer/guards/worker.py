@@ -27,11 +27,11 @@ from pushreduce.optimizer.collectives.sync_batchnorm import synchronise_batchnor
 from pushreduce.optimizer.guards import ddp, final_consensus
 from pushreduce.optimizer.guards.clipping import DeferredClipping
 from pushreduce.optimizer.guards.consensus import adapters_unmerged
-from pushreduce.optimizer.guards.drift import DriftCheck
+from pushreduce.optimizer.guards.drift import DriftCheck, average_replicas
 from pushreduce.optimizer.guards.early_average import AverageInBackward
 from pushreduce.optimizer.guards.guard import Drain, Guard
 from pushreduce.optimizer.guards.known_parameters import KnownParameters
-from pushreduce.optimizer.guards.parameters import refuse_sharded, warn_of_uncovered
+from pushreduce.optimizer.guards.parameters import ParameterSample, refuse_sharded, warn_of_uncovered
 from pushreduce.optimizer.guards.replicated import ReplicaGuard
 from pushreduce.optimizer.guards.restart import Report
 from pushreduce.optimizer.guards.script_worker import ScriptWorker
@@ -114,7 +114,9 @@ class GuardedWorker(ScriptWorker):
         self.drift = None
         if algorithm.replicas_are_identical and communicator.size > 1:
             name = f"drift.{algorithm.number}"
-            self.drift = DriftCheck(communicator, algorithm.parameters, name, algorithm.name_of)
+            sample = ParameterSample(algorithm.parameters)
+            repair = partial(average_replicas, communicator, algorithm.parameters, name)
+            self.drift = DriftCheck(communicator, sample, name, algorithm.name_of, repair)
         has_peers = algorithm.progress.size > 1 or self.live is not None
         self._has_own_weights = has_peers and not algorithm.holds_shared_weights
         if algorithm.holds_shared_weights:
@@ -265,9 +267,7 @@ class GuardedWorker(ScriptWorker):
 
     def keeping_books(self) -> AbstractContextManager[None]:
         """Returns a context whose time counts as pushreduce's own. A GPU goes on computing in that time."""
-        if self.algorithm.parameters.device.type == "cuda":
-            return nullcontext()
-        return self.coordinator.stopwatch.during("bookkeeping")
+        return self.coordinator.stopwatch.keeping_books(self.algorithm.parameters.device)
 
     def _check_first_step(self) -> None:
         if self.sharded is not None:  # Its model has been checked already.

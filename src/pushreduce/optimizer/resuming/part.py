@@ -131,12 +131,22 @@ class StateKeeper:
         elif part["algorithm"] == self._name:
             return part
         elif part["algorithm"] is not None and self.worker.coordinator.communicator.rank == 0:
-            name = algorithms.FORECAST if part["algorithm"] == FORECAST.algorithm else algorithms.STREAMING
-            say_above_bars(
-                f"pushreduce: the loaded state is that of {part['algorithm']}, but auto now waits for the mean "
-                f"gradient in every step: if that is too slow, choose the algorithm {name}"
-            )
+            say_above_bars(f"pushreduce: {notice_of_other(part['algorithm'])}")
         return {**part, "algorithm": None, "own": None}
+
+
+def notice_of_other(algorithm: str) -> str:
+    """Returns the notice for a state of another algorithm, from which a job continues with the mean gradient."""
+    name = algorithms.FORECAST if algorithm == FORECAST.algorithm else algorithms.STREAMING
+    return (
+        f"the loaded state is that of {algorithm}, but auto now waits for the mean gradient in every step: if that "
+        f"is too slow, choose the algorithm {name}"
+    )
+
+
+def has_choice(part: AlgorithmState | None) -> bool:
+    """Returns whether a part holds chosen settings, with which its job must continue."""
+    return bool(part and _CHOSEN in part)
 
 
 def is_key(key: object) -> bool:

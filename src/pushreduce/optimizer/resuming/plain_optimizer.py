@@ -68,6 +68,11 @@ def load_part(optimizer: Optimizer, part: AlgorithmState | None) -> None:
         keeper.warn_of_missing("the loaded state is that of a plain optimizer", "load that run's whole state")
 
 
+def waiting_for(optimizer: Optimizer) -> AlgorithmState | None:
+    """Returns the part that was loaded into a plain optimizer, if nothing has taken it."""
+    return next((part for other, part in list(_waiting.items()) if _are_one(other, optimizer)), None)
+
+
 def take_waiting(optimizer: Optimizer) -> AlgorithmState | None:
     """Returns the part that was loaded before `optimizer` was wrapped, and forgets it."""
     return next((_waiting.pop(other) for other in list(_waiting) if _are_one(other, optimizer)), None)

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from pushreduce.algorithms.auto.facts import NEGLIGIBLE_SECONDS
 from pushreduce.algorithms.auto.options import TOLERANCE
-from pushreduce.algorithms.base.algorithm import Algorithm
-from pushreduce.algorithms.base.shares import Shares, StepTime
+from pushreduce.algorithms.base.shares import Shares, Stepper, StepTime
 from pushreduce.optimizer.speed.widths import bit_chooser_of
 
 _NUM_STALE_TIMINGS = 2
@@ -30,6 +29,7 @@ class FastestHostWatch:
         self._step: StepTime | None = None
         self._num_stale = 0
         self._num_losing = 0
+        self._has_reported = False
 
     @property
     def losing_step(self) -> StepTime | None:
@@ -37,7 +37,13 @@ class FastestHostWatch:
         has_lost = self._num_losing >= _MIN_LOSING_TIMINGS and self.credit_seconds < -_MIN_LOST_SECONDS
         return self._step if has_lost else None
 
-    def add_step(self, algorithm: Algorithm, shares: Shares) -> None:
+    def take_losing_step(self) -> StepTime | None:
+        """Returns `losing_step`, but only once, because deciding on it takes a measurement."""
+        step = None if self._has_reported else self.losing_step
+        self._has_reported |= step is not None
+        return step
+
+    def add_step(self, algorithm: Stepper, shares: Shares) -> None:
         """Counts a step. Call it on all ranks, after `shares.end_step`."""
         chooser = bit_chooser_of(algorithm)
         step = shares.recent_step

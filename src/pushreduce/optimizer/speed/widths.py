@@ -7,18 +7,18 @@ from typing import TYPE_CHECKING
 
 from pushreduce.algorithms.auto.explanation import limits_of, reference_of, result_of
 from pushreduce.algorithms.auto.facts import Job
-from pushreduce.algorithms.base.algorithm import Algorithm
+from pushreduce.algorithms.base.shares import Stepper
 
 if TYPE_CHECKING:
     from pushreduce.compression.bit_chooser import BitChooser
 
 
-def bit_chooser_of(algorithm: Algorithm) -> BitChooser | None:
+def bit_chooser_of(algorithm: Stepper) -> BitChooser | None:
     """Returns the object that chooses the algorithm's bits, or None if they are fixed."""
     return getattr(algorithm, "bit_chooser", None)
 
 
-def report_width(algorithm: Algorithm, job: Job | None, say: Callable[[str], None]) -> bool:
+def report_width(algorithm: Stepper, job: Job | None, say: Callable[[str], None]) -> bool:
     """Returns whether the chooser has a new width to announce. On rank 0, it passes any news to `say`."""
     if (chooser := bit_chooser_of(algorithm)) is None or not chooser.may_have_news:
         return False
@@ -35,3 +35,9 @@ def report_width(algorithm: Algorithm, job: Job | None, say: Callable[[str], Non
     if announcement and chooser.bits < 32:
         ranks.explain_slow_link()
     return bool(announcement)
+
+
+def line_of_one_host(job: Job | None, num_ranks: int) -> str:
+    """Returns the line that says which model the ranks of a single host get from `auto`."""
+    result = f"{result_of(job)}{limits_of(job, num_ranks)}"
+    return f"the ranks of a single host average exactly, so you get {result}"

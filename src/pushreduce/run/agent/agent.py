@@ -411,7 +411,8 @@ class Agent:
 
     def _publish_ready(self, ready: Ready) -> None:
         """Enters the phase "ready", with the facts that the hosts compare and the script's way of resuming."""
-        resumption = ready.resumption
+        # A loop says so only once it trains, so this remembers what an earlier start of the script has said.
+        resumption = "on demand" if self._own.resumption == "on demand" else ready.resumption
         if resumption == "none" and self._options.script_resumes:
             resumption = "checkpoints"  # The user has said that the script loads its own checkpoints.
         self._publish(phase="ready", facts={**self._facts(), **ready.facts}, resumption=resumption)
@@ -529,6 +530,7 @@ class Agent:
         For example, if the members have 2 and 3 processes, the first has ranks 0 and 1, and the second 2, 3 and 4.
         """
         if self._own.resumption == "none":  # A lost host would end the job, so an outage gets more time.
+            self._patience_if_resumable = self._network.patience_seconds
             self._network.patience_seconds = outage.given_seconds() or outage.DEFAULT_SECONDS
         addresses = [
             RankAddress(member.name, member.attempt_id, index)
@@ -555,6 +557,10 @@ class Agent:
         stop = _Stop()
         relay = SignalRelay(script, self._label_of(self._own))
         for others in self._ticks(script):
+            if script.hands_over_state and self._own.resumption != "on demand":
+                if self._own.resumption == "none":
+                    self._network.patience_seconds = self._patience_if_resumable
+                self._publish(resumption="on demand")
             if self._options.is_ddp:
                 self._relay_signal(relay, script, others)
             if script.has_finished and not self._casts_doubt_on_exit(stop):

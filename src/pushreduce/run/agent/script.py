@@ -31,6 +31,7 @@ from pushreduce.communication.interface.agent_messages import (
     Ending,
     Failed,
     FromRank,
+    HandsOverState,
     Interruption,
     RankEnvironment,
     Ready,
@@ -163,6 +164,7 @@ class Script:
             raise UsageError(f"{socket} cannot be opened ({error}): set TMPDIR to a short path") from error
         self.switchboard = switchboard
         """Carries the processes' messages, both to and from the agent and to the other ranks."""
+        self.hands_over_state = False
         self.seconds_left = math.inf
         """The script's latest estimate of the remaining training time."""
         self.start_up_seconds = 0.0
@@ -328,6 +330,8 @@ class Script:
             case Ready():
                 rank.ready = message
                 self.start_up_seconds = time.monotonic() - self._started_at
+            case HandsOverState():
+                self.hands_over_state = True
             case TimeLeft():
                 self.seconds_left = message.seconds_left
                 # A call of `train()` that an earlier start has completed reports no time left, and takes no step.

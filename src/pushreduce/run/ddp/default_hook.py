@@ -18,7 +18,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 from pushreduce import torch_private
 from pushreduce.algorithms import AUTO, meant_by
-from pushreduce.algorithms.allreduce.bucket_layout import MIN_BUCKETS
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.auto.explanation import same_as
@@ -27,6 +26,7 @@ from pushreduce.algorithms.worker.hook_link import REFERENCE
 from pushreduce.algorithms.worker.sharding.shard_averager import REFERENCE as SHARDED_REFERENCE
 from pushreduce.algorithms.worker.sharding.shard_averager import ShardAverager
 from pushreduce.algorithms.worker.sharding.sharded_models import Sharding
+from pushreduce.compression.bucket_layout import MIN_BUCKETS
 from pushreduce.compression.setting import Compression
 from pushreduce.gradients.hooks import promises
 from pushreduce.gradients.hooks.bucket_averager import BucketAverager

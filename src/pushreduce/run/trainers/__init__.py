@@ -14,6 +14,8 @@
 | `model_settings` | Reads a model's configuration and its layers' attributes for that comparison |
 | `loaded_weights` | The checkpoints that the script loads, which the agents compare |
 | `last_step` | Saves and restores the trainer's last complete step |
+| `loop_state` | The same for a loop with `DividedStep.epochs` |
+| `saved_step` | The model and the optimizer in both those states |
 | `earlier_states` | Which state the job may resume, and why not the others |
 | `state_file` | The file with that state, and how other hosts fetch it |
 | `lightning/` | The same for Lightning's `Trainer`, without restarts |
@@ -27,12 +29,12 @@ STARTUP_FOLDER = Path(__file__).with_name("startup")
 UNATTACHED = (
     "pushreduce run found no Trainer of transformers or Lightning in it, so each host would get its own model. "
     "If the script works under torchrun, add --ddp to the options of pushreduce run. "
-    "Otherwise add these lines before the training loop:\n"
-    "    import pushreduce\n"
-    "    pushreduce.init()\n"
-    '    optimizer = pushreduce.DistributedOptimizer(optimizer, model, algorithm="auto")\n'
-    "    loader, scheduler = optimizer.prepare(loader, scheduler)\n"
-    "Then evaluate and save inside `with optimizer.consensus():`"
+    "Otherwise move the forward pass into a function, and let a DividedStep call it:\n"
+    "    step = pushreduce.DividedStep(model, optimizer)\n"
+    "    for batch in loader:\n"
+    "        optimizer.zero_grad()\n"
+    "        loss = step.backward(batch, loss_of)  # instead of loss_of(batch).backward()\n"
+    "        optimizer.step()"
 )
 """The end of the message for a script to which pushreduce has found no way to attach itself."""
 

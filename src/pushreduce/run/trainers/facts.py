@@ -8,7 +8,7 @@ attributes, such as a dropout rate.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Mapping, Sized
+from collections.abc import Callable, Iterable, Mapping, Sized
 from functools import partial
 from multiprocessing.context import BaseContext
 from typing import TYPE_CHECKING, Any
@@ -139,6 +139,20 @@ def of_trainer(trainer: Trainer) -> dict[str, str]:
         job_facts.MODEL: describe_model(trainer.model),
         job_facts.TRAINING_SET: describe_data(trainer.train_dataset, read),
         job_facts.EVALUATION_SET: describe_data(trainer.eval_dataset, read),
+    }
+
+
+def of_loop(model: nn.Module, loader: Iterable[Any], num_epochs: int) -> dict[str, str]:
+    """Returns the facts of a plain loop's weights and data. As for `of_trainer`, names of files depend on them."""
+    context = getattr(loader, "multiprocessing_context", None)
+    read = partial(describe_in_worker, context) if getattr(loader, "num_workers", 0) else describe_samples
+    # A loader of another library may not support indexing, so it counts as a stream.
+    dataset = getattr(loader, "dataset", loader if isinstance(loader, list | tuple) else iter(()))
+    return {
+        "the number of epochs": str(num_epochs),
+        "the batch size": str(getattr(loader, "batch_size", None)),
+        job_facts.MODEL: describe_model(model),
+        job_facts.TRAINING_SET: describe_data(dataset, read),
     }
 
 

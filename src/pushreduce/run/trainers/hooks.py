@@ -79,6 +79,7 @@ def _attach_to_trainers() -> None:
     for library, module in _TRAINERS.items():
         patches.after_import(library, partial(_attach, module))
     patches.after_import("pushreduce.optimizer.trainers", _register_comparison_of_ranks)
+    patches.after_import("pushreduce.gradients.epochs", _register_store_of_loops)
 
 
 def _guard_uploads() -> None:
@@ -112,7 +113,7 @@ def _attach(module: str) -> None:
 
 
 def _register_comparison_of_ranks() -> None:
-    """Registers a check that runs on all ranks whenever they create a `DistributedOptimizer`.
+    """Registers a check that runs on all ranks whenever they create a `DividedStep` or a `DistributedOptimizer`.
 
     The check raises UsageError if the ranks differ in the script's source files, or in the model's
     configuration, layers or dtypes. A script with its own training loop connects to the other hosts in
@@ -128,6 +129,18 @@ def _register_comparison_of_ranks() -> None:
     trainers = sys.modules["pushreduce.optimizer.trainers"]  # This function runs right after that import.
     # The constructor of `DistributedOptimizer` calls each entry with its model and the ranks' communicator.
     trainers.model_checks.append(compare)
+
+
+def _register_store_of_loops() -> None:
+    """Makes `DividedStep.epochs` keep its last complete step, and restore it after a restart."""
+
+    def open_store(*arguments: Any) -> object:
+        # This module imports the one whose import has just ended.
+        from pushreduce.run.trainers.loop_state import LoopState
+
+        return LoopState(*arguments)
+
+    sys.modules["pushreduce.gradients.epochs"].stores.append(open_store)
 
 
 def _if_uploading(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
@@ -159,7 +172,7 @@ class _LoneTraining:
     def __init__(self) -> None:
         self._num_passes = 0
         self._has_trained_together = False
-        """Whether some step has been taken while a `DistributedOptimizer` was open."""
+        """Whether some step has been taken together with the other hosts."""
         self._dividing: Callable[[], Any] = lambda: None
         """A weak reference to an optimizer that gives the ranks their batches. While it is open, all is well."""
         import_module("torch.optim.optimizer").register_optimizer_step_pre_hook(self._before_step)
@@ -174,7 +187,7 @@ class _LoneTraining:
         return original(*arguments, **keywords)
 
     def _before_step(self, *_: object) -> None:
-        """Checks before any optimizer's step that a `DistributedOptimizer` is open.
+        """Checks before any optimizer's step that a divided step or a `DistributedOptimizer` is open.
 
         If none is open, it ends the script, or only warns if the script has trained with the other hosts before. With
         several ranks, it also warns if no open optimizer gives them their batches. `pushreduce train` needs none.
@@ -188,6 +201,9 @@ class _LoneTraining:
         # `pushreduce train` connects without `pushreduce.init()`, and needs no such optimizer.
         if not process.is_initialised():
             return
+        if trainers.open_means:
+            self._has_trained_together = True
+            return
         distributed_optimizers: list[Any] = list(trainers.optimizers)
         if open_optimizers := [optimizer for optimizer in distributed_optimizers if not optimizer.is_closed]:
             self._has_trained_together = True
@@ -195,7 +211,7 @@ class _LoneTraining:
                 self._dividing = weakref.ref(with_divider[0])
             elif process.size() > 1:
                 _warn(
-                    "the loader has not been through optimizer.prepare(), so each rank must load its own data"
+                    "no DividedStep or prepared loader divides the batches, so each rank must load its own data"
                 )
         elif self._has_trained_together:  # Ending the script might lose the model that it has trained.
             _warn("the script takes further steps outside its trainer, which each host computes by itself")

@@ -7,10 +7,6 @@ state therefore always belong to some complete step. That need not be the traine
 The rest of the state, such as the counters, the scheduler and the generators, is small. A snapshot of it is taken after
 every step. A save writes the weights and the optimizer's state with the snapshot of their step. For example, if the
 trainer has counted 8 steps but the gradient of the eighth is still in flight, the snapshot of step 7 is saved.
-
-`client()` is the connection to the process of `pushreduce run` that has started the script on this host. That process
-interrupts the ranks when the job has to stop or to restart, for example after the loss of a host.
-`client().stop_if_interrupted()` then calls `client().save` and ends the rank.
 """
 
 from __future__ import annotations
@@ -18,15 +14,12 @@ from __future__ import annotations
 import inspect
 import math
 import os
-import signal
 import sys
 import tempfile
-import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
-from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -35,17 +28,17 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import DefaultFlowCallback, ExportableState, TrainerState
 from transformers.trainer_utils import TrainOutput
 
-from pushreduce.algorithms.base.shares import share_of_own_worker
 from pushreduce.algorithms.worker.coordinator import coordinator_of
-from pushreduce.communication.interface.agent_messages import Interruption, TimeLeft
+from pushreduce.communication.interface.agent_messages import TimeLeft
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.health.shutdown import say
-from pushreduce.integrations.accelerate import distributed_optimizer_in
+from pushreduce.gradients.named_algorithm import Synchroniser
 from pushreduce.integrations.transformers_trainer.data_order import STATES_FILE
 from pushreduce.integrations.transformers_trainer.divided_trainer import (
     DividedTrainer,
+    Holder,
     replaced_method_clause,
 )
 from pushreduce.integrations.transformers_trainer.stages import (
@@ -53,22 +46,14 @@ from pushreduce.integrations.transformers_trainer.stages import (
     stages_of,
     without_epochs,
 )
-from pushreduce.optimizer.batches.divided_script import DividedScript
-from pushreduce.optimizer.optimizer import DistributedOptimizer
-from pushreduce.optimizer.resuming.part import STATE_KEY, for_other_hosts
 from pushreduce.overrides import overriding
 from pushreduce.run.trainers import state_file
+from pushreduce.run.trainers.saved_step import SavedStep
 from pushreduce.run.trainers.totals import RunningTotals, Totals
 
 if TYPE_CHECKING:
     from transformers.trainer import Trainer
 
-_SECONDS_BETWEEN_SAVES = 60.0
-"""The shortest time between two periodic saves. They are needed only if all hosts lose their power at once."""
-_MAX_SAVING_SHARE = 0.01
-"""The largest share of the time that periodic saves may take."""
-_SECONDS_BETWEEN_REPORTS = 1.0
-"""The shortest time between two reports of the time left, by which the agent decides whether a new host is worth it."""
 _SECONDS_FOR_TOTALS = 1.0
 """The time for which an interrupted rank waits for the other ranks' losses of the step that it saves."""
 _FLAGS = ("should_evaluate", "should_save", "should_training_stop")
@@ -91,6 +76,7 @@ class LastStep:
 
     Args:
         file: This host's file for the saved state.
+        holder: The trainer's `PushReduceCallback`.
         ignored_keys: The argument `ignore_keys_for_eval` of `train()`.
     """
 
@@ -99,6 +85,7 @@ class LastStep:
         trainer: Trainer,
         ranks: Communicator,
         file: state_file.StateChoice,
+        holder: Holder,
         ignored_keys: list[str] | None,
     ) -> None:
         self._ignored_keys = ignored_keys
@@ -107,31 +94,24 @@ class LastStep:
         """Whether the script has replaced that method, which may then change the state after any step."""
         self._stages = stages_of(trainer)
         self._ranks = ranks
-        self._file = file
-        self._path = file.path
+        self._holder = holder
+        self._saved = SavedStep(trainer.model, ranks, file, self._synchroniser)
         self._snapshots: dict[int, dict[str, Any]] = {}
         """The snapshots of the last two steps, by step."""
         self._restored: dict[str, Any] = {}
         """The state that was read from the file. It is empty if none was restored."""
-        self._num_applied = 0
-        """The number of steps that the weights and the optimizer's state include."""
         self._last_snapshot: dict[str, Any] | None = None
         """The snapshot of the final step, once the last epoch has ended."""
         self._epoch = 0
         """The number of epochs that were complete at the last call of `on_epoch_end`."""
         self._last_step_of_epoch = -1
         """The latest step after which `on_epoch_end` is known to be no longer due."""
-        self._next_save_at = time.monotonic() + _SECONDS_BETWEEN_SAVES
-        self._next_report_at = -math.inf
         self._changes = ExitStack()
         """The hooks and temporary changes that are undone when `watching` ends."""
 
-    @cached_property
-    def _optimizer(self) -> DistributedOptimizer:
-        """The trainer's `DistributedOptimizer`, without Accelerate's wrapper. The loop creates it."""
-        optimizer = distributed_optimizer_in(self._trainer.optimizer)
-        assert optimizer is not None
-        return optimizer
+    def _synchroniser(self) -> Synchroniser:
+        assert self._holder.synchroniser is not None  # The loop creates it with the optimizer.
+        return self._holder.synchroniser
 
     @property
     def _stateful_callbacks(self) -> list[Any]:
@@ -164,7 +144,7 @@ class LastStep:
             UsageError: If no host has a state, and the hosts' checkpoints are from different steps.
         """
         trainer = self._trainer
-        saved_step = state_file.fetch_newest(self._file, self._ranks)  # It is 0 if no host has a state.
+        saved_step = self._saved.fetch_newest()  # It is 0 if no host has a state.
         checkpoint_step = 0
         if own_checkpoint:
             checkpoint_state = TrainerState.load_from_json(f"{own_checkpoint}/{TRAINER_STATE_NAME}")
@@ -179,18 +159,11 @@ class LastStep:
         if not saved_step or is_checkpoint_newer:
             yield own_checkpoint
             return
-        self._restored = state_file.read(self._path)
-        if self._ranks.local_rank == 0:
-            action = (
-                "this call of train() is complete"
-                if self._was_finished
-                else f"resuming after step {saved_step}"
-            )
-            say(f"pushreduce: {action}. To start afresh, {state_file.how_to_delete(self._path.parent)}")
+        self._restored = self._saved.load()
+        self._saved.announce(
+            "this call of train() is complete" if self._was_finished else f"resuming after step {saved_step}"
+        )
         self._fetch_best_model()
-        tensors = dict([*trainer.model.named_parameters(), *trainer.model.named_buffers()])
-        for name, values in self._restored.pop("weights").items():
-            tensors[name].data.copy_(values)  # Autograd forbids an in-place change of a parameter itself.
         # `pushreduce run` removes its socket's folder when it ends, even if this process could not clean up.
         with (
             tempfile.TemporaryDirectory(dir=Path(client().assignment.socket).parent) as folder,
@@ -306,18 +279,10 @@ class LastStep:
                 on_epoch_end=self._end_epoch,
             ),
             self._stages.after_last_epoch("last step", self._before_best_model),
-            overriding(client(), save=self._save),
+            self._saved.saving_if_interrupted(self._save),
             self._changes,
         ):
-            # A machine that shuts down sends SIGTERM to every process. Only the main thread can set a handler.
-            if threading.current_thread() is threading.main_thread():
-                # These flags make the rank stop without waiting for the others, as its host leaves the job.
-                stop = Interruption(has_lost_rank=True, is_final=True)
-                previous_handler = signal.signal(signal.SIGTERM, lambda *_: client().interrupt(stop))
-                self._changes.callback(signal.signal, signal.SIGTERM, previous_handler)
             yield
-        # The training is complete, so an interruption now ends the process only if this host is leaving the job.
-        client().stop_if_interrupted(only_for_good=True)
 
     def _begin(self, original: Callable[..., Any], *arguments: Any) -> Any:
         """Wraps `on_train_begin`, and starts counting the optimizer's updates. It is collective.
@@ -328,10 +293,10 @@ class LastStep:
         trainer = self._trainer
         self._first_step = trainer.state.global_step
         """The number of steps that were complete when this run of the loop began."""
-        self._num_applied = self._first_step
+        self._saved.num_updates = self._first_step
         totals = self._restored.get("totals")  # The states of earlier releases have none.
         self._totals = RunningTotals(trainer, self._ranks, totals and Totals(*totals))
-        self._changes.enter_context(self._optimizer.wrapped.register_step_post_hook(self._count_update))
+        self._changes.enter_context(self._saved.counting_updates())
         with _continuing_wandb_run(self._restored.get("wandb_run")):
             trainer.control = original(*arguments)
         # Only one rank reports to W&B. All hosts save its run's ID, since a restart may use any host's state.
@@ -352,10 +317,6 @@ class LastStep:
                 overriding(trainer.args, load_best_model_at_end=False, save_total_limit=None)
             )
         return trainer.control
-
-    def _count_update(self, *_: object) -> None:
-        """Counts an update as soon as the wrapped optimizer has applied it."""
-        self._num_applied += 1
 
     def _end_epoch(self, original: Callable[..., Any], *arguments: Any) -> Any:
         """Wraps `on_epoch_end`, and remembers that it has run, so that a restart does not repeat it."""
@@ -382,15 +343,9 @@ class LastStep:
         # The calls of `log` that the passes have made are repeated here too.
         if is_any_due or len(state.log_history) != num_logs or self._has_own_logging:
             self._take_snapshot()
-        now = time.monotonic()
-        if now >= self._next_report_at and (num_steps := state.global_step - self._first_step):
-            self._next_report_at = now + _SECONDS_BETWEEN_REPORTS
-            seconds_left = (state.max_steps - state.global_step) * (now - self._began_at) / num_steps
-            client().tell(TimeLeft(seconds_left))
-        if now > self._next_save_at:
-            self._save()
-            saving_seconds = time.monotonic() - now
-            self._next_save_at = now + max(_SECONDS_BETWEEN_SAVES, saving_seconds / _MAX_SAVING_SHARE)
+        if num_steps := state.global_step - self._first_step:
+            seconds_per_step = (time.monotonic() - self._began_at) / num_steps
+            self._saved.after_step((state.max_steps - state.global_step) * seconds_per_step, self._save)
 
     def _before_best_model(self, unlogged_loss: torch.Tensor) -> None:
         """Keeps the final step's snapshot for `finish`. It runs after the last epoch, and is collective.
@@ -400,7 +355,7 @@ class LastStep:
         trainer = self._trainer
         client().tell(TimeLeft(0.0))
         self._totals.include_earlier_steps(float(unlogged_loss))
-        with self._optimizer.consensus():
+        with self._synchroniser().consensus():
             if trainer.args.load_best_model_at_end:
                 self._save()
         self._last_snapshot = self._snapshots.get(trainer.state.global_step)
@@ -430,15 +385,12 @@ class LastStep:
         return result
 
     def _take_snapshot(self) -> None:
-        """Copies the small part of the state for the trainer's present step, and updates `_num_applied`."""
+        """Copies the small part of the state for the trainer's present step, and notes the step of the weights."""
         trainer = self._trainer
-        algorithm = self._optimizer.algorithm
         state = trainer.state
         control = trainer.control
         step = state.global_step
-        # With a forecast, the step's real update is applied only once its mean gradient has arrived.
-        is_update_pending = algorithm.forecasts and algorithm.is_in_flight
-        self._num_applied = step - 1 if is_update_pending else step
+        self._saved.num_updates = step - 1 if self._saved.is_update_pending else step
         if step == self._first_step:  # This run has taken no step yet, so there is nothing new to save.
             return
         is_last_of_epoch = control.should_training_stop or float(state.epoch).is_integer()
@@ -449,10 +401,7 @@ class LastStep:
             # This says whether `on_epoch_end` is still due.
             "ends_epoch": is_last_of_epoch and step != self._last_step_of_epoch,
             "callbacks": [callback.state().get("attributes", {}) for callback in self._stateful_callbacks],
-            "groups": [
-                {name: value for name, value in group.items() if name != "params"}
-                for group in self._optimizer.param_groups
-            ],
+            "groups": self._saved.groups(),
             "scheduler": deepcopy(trainer.lr_scheduler.state_dict()),
             "generators": self._divided.order.states(),
         }
@@ -461,41 +410,26 @@ class LastStep:
 
     def _save(self) -> None:
         """Saves the last step that the weights include, if this rank has all of its state. It does not communicate."""
-        if not self._snapshots or not self._has_current_state():
+        if not self._snapshots or not self._saved.has_current_state:
             return
-        is_update_uncounted = self._num_applied > self._trainer.state.global_step
+        is_update_uncounted = self._saved.num_updates > self._trainer.state.global_step
         if is_update_uncounted:
             self._complete_step()
-        if (snapshot := self._snapshots.get(self._num_applied)) is not None:
-            self._write(self._num_applied, snapshot)
+        if (snapshot := self._snapshots.get(self._saved.num_updates)) is not None:
+            self._write(self._saved.num_updates, snapshot)
 
     def _write(self, step: int, snapshot: dict[str, Any]) -> None:
-        """Writes the state file if this is the host's first rank. A failure gives only a warning."""
-        if self._ranks.local_rank > 0:
+        """Writes the state of a step, with the entries that no snapshot needs to copy."""
+        if self._ranks.local_rank > 0:  # Only the host's first rank writes, so no other waits for the totals.
             return
-        try:
-            # This sets any provisional step aside, so that the weights are those of a complete step.
-            with self._optimizer.algorithm.without_forecast():
-                state_file.write(self._path, step, self._state_with(snapshot), self._file.origin)
-        except (OSError, UsageError) as error:
-            say(
-                f"pushreduce: warning: a restart may repeat many steps, because {self._path} cannot be saved ({error})"
-            )
-
-    def _has_current_state(self) -> bool:
-        """Returns whether the state of this rank's optimizer is up to date.
-
-        If each host takes its own steps, that state is outdated on a host that computes no rows of the batches.
-        """
-        algorithm = self._optimizer.algorithm
-        divider = self._optimizer.batches.divider
-        all_apply_same_gradients = algorithm.replicas_are_identical
-        # Only a `DividedScript` divides the batches by speed, and so may give a host no rows.
-        if all_apply_same_gradients or not isinstance(divider, DividedScript):
-            return True
-        # A worker is the group of ranks that train one copy of the model together.
-        share_of_rows = share_of_own_worker(algorithm, divider.shares.recent_shares)
-        return share_of_rows > 0
+        scaler = self._trainer.accelerator.scaler
+        patience_seconds = _SECONDS_FOR_TOTALS if client().was_interrupted.is_set() else 0.0
+        others = {
+            "totals": list(self._totals.at(snapshot["trainer"]["global_step"], patience_seconds)),
+            "scaler": scaler and scaler.state_dict(),
+            "wandb_run": self._wandb_run,
+        }
+        self._saved.write(step, snapshot | others)
 
     def _complete_step(self) -> None:
         """Counts and snapshots a step that was applied, but which the trainer had not counted when interrupted.
@@ -515,33 +449,7 @@ class LastStep:
         # This sets the flags that say whether an evaluation, a checkpoint or the end is due after the step.
         DefaultFlowCallback().on_step_end(trainer.args, state, trainer.control)
         self._take_snapshot()
-        self._num_applied = state.global_step
-
-    def _state_with(self, snapshot: dict[str, Any]) -> dict[str, Any]:
-        """Returns all that is saved: the snapshot, the trained weights, the buffers, and the optimizer's state."""
-        model = self._trainer.model
-        scaler = self._trainer.accelerator.scaler
-        optimizer_state = self._optimizer.consensus_state_dict()  # It omits what only this rank has.
-        # This entry is the algorithm's state. A restarted job may have other hosts, for which `auto` should
-        # choose again. Its choice is therefore dropped, unless that would lose an outer momentum.
-        optimizer_state[STATE_KEY] = for_other_hosts(optimizer_state[STATE_KEY])
-        # The scheduler may have moved on since that step, so the learning rates come from the snapshot.
-        for group, saved_group in zip(optimizer_state["param_groups"], snapshot["groups"], strict=True):
-            group.update(saved_group)
-        # Frozen weights are left out, because the restarted script creates or loads them again.
-        trained = {*self._optimizer.algorithm.parameters.parameters}
-        persistent_names = model.state_dict().keys()
-        weights = {name: parameter for name, parameter in model.named_parameters() if parameter in trained}
-        buffers = {name: buffer for name, buffer in model.named_buffers() if name in persistent_names}
-        patience_seconds = _SECONDS_FOR_TOTALS if client().was_interrupted.is_set() else 0.0
-        return {
-            **snapshot,
-            "totals": list(self._totals.at(snapshot["trainer"]["global_step"], patience_seconds)),
-            "weights": weights | buffers,
-            "optimizer": optimizer_state,
-            "scaler": scaler and scaler.state_dict(),
-            "wandb_run": self._wandb_run,
-        }
+        self._saved.num_updates = state.global_step
 
 
 @contextmanager

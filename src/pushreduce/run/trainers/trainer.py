@@ -35,6 +35,8 @@ from pushreduce.run.trainers import earlier_states, facts, outputs, state_file
 if TYPE_CHECKING:
     from transformers.trainer import Trainer
 
+    from pushreduce.integrations.transformers import PushReduceCallback
+
 
 def install() -> None:
     """Patches `Trainer.train`, so that every trainer in this process trains with the other hosts."""
@@ -65,18 +67,20 @@ def _train_together(trainer: Trainer, loop: Callable[..., Any], *arguments: Any,
         loop: The trainer's original `_inner_training_loop`, which gets the remaining arguments.
     """
     # These imports are late because they need `transformers.trainer`, whose import is what loads this module.
+    from pushreduce.integrations.transformers import PushReduceCallback
     from pushreduce.run.trainers.last_step import LastStep
     from pushreduce.run.trainers.unaware_trainer import UnawareTrainer, check
 
     check(trainer)
     ranks, file = _connect(trainer)
     outputs.share(trainer, ranks)
-    last_step = LastStep(trainer, ranks, file, keywords.get("ignore_keys_for_eval"))
+    callback = PushReduceCallback()
+    last_step = LastStep(trainer, ranks, file, callback, keywords.get("ignore_keys_for_eval"))
     with (
         last_step.restoring(keywords.get("resume_from_checkpoint")) as checkpoint,
-        _distributed(trainer, ranks),
+        _distributed(trainer, ranks, callback),
     ):
-        divided = UnawareTrainer(trainer, checkpoint, ranks)
+        divided = UnawareTrainer(trainer, checkpoint, callback, ranks)
         with divided.installed(), last_step.watching(divided):
             result = loop(*arguments, **{**keywords, "resume_from_checkpoint": checkpoint})
             return last_step.finish(result)
@@ -105,36 +109,29 @@ def _connect(trainer: Trainer) -> tuple[Communicator, state_file.StateChoice]:
 
 
 @contextmanager
-def _distributed(trainer: Trainer, ranks: Communicator) -> Iterator[None]:
-    """Returns a context in which the trainer has a `DistributedOptimizer`. Afterwards it has the plain one again.
+def _distributed(trainer: Trainer, ranks: Communicator, callback: PushReduceCallback) -> Iterator[None]:
+    """Returns a context in which the trainer's optimizer trains together with the other hosts.
 
-    Inside it, the trainer evaluates and saves the consensus model, which is the same on all hosts.
+    By default, the optimizer stays plain. An algorithm that the user has named wraps it until the context ends.
     """
-    from pushreduce.integrations.accelerate import distributed_optimizer_in, with_own_data
-    from pushreduce.integrations.transformers import PushReduceCallback, check_trainer
-    from pushreduce.optimizer.optimizer import DistributedOptimizer
+    from pushreduce.gradients.named_algorithm import stepped_by, synchroniser_for
+    from pushreduce.integrations.accelerate import distributed_optimizer_in, with_own_data, without_accelerate
+    from pushreduce.integrations.transformers import check_trainer
 
     def create_optimizer(original: Callable[..., Any], *arguments: Any) -> torch.optim.Optimizer:
-        """Wraps `Trainer.create_optimizer`, and puts a `DistributedOptimizer` around its result."""
+        """Wraps `Trainer.create_optimizer`, and connects its result to the other hosts."""
         original(*arguments)
         assignment = client().assignment  # It has the algorithm and settings given to `pushreduce run`.
-        divides = ranks.size > 1
-        optimizer = DistributedOptimizer(
-            trainer.optimizer,
-            trainer.model,
-            assignment.algorithm or AUTO,
-            divide_batches=divides,
-            **assignment.settings,
+        plain = without_accelerate(trainer.optimizer)
+        callback.synchroniser = synchroniser_for(
+            trainer.model, plain, ranks, assignment.algorithm or AUTO, assignment.settings
         )
-        if divides:
-            optimizer.batches.divide_micro_batches(trainer.args.gradient_accumulation_steps)
-        trainer.optimizer = optimizer
-        return optimizer
+        trainer.optimizer = stepped_by(callback.synchroniser)
+        return trainer.optimizer
 
     with_own_data.add(trainer.accelerator)  # This tells the checks that it is meant to see only one process.
     check_trainer(trainer)
-    callback = PushReduceCallback()
-    callback.closes_optimizer = True  # It then closes the `DistributedOptimizer` when the training ends.
+    callback.closes_optimizer = True  # It then closes the synchroniser when the training ends.
     trainer.add_callback(callback)
     callback.attach(trainer)
     with stages_of(trainer).serving("set-up", create_optimizer=create_optimizer):

@@ -22,6 +22,7 @@ from pushreduce.integrations.transformers_trainer.data_order import broadcast_fr
 from pushreduce.integrations.transformers_trainer.divided_trainer import (
     LOSS,
     DividedTrainer,
+    Holder,
     MicroBatch,
     replaced_method_clause,
 )
@@ -89,8 +90,8 @@ class UnawareTrainer(DividedTrainer):
 
     _is_aware = False
 
-    def __init__(self, trainer: Trainer, checkpoint: str | None, ranks: Communicator) -> None:
-        super().__init__(trainer, checkpoint)
+    def __init__(self, trainer: Trainer, checkpoint: str | None, holder: Holder, ranks: Communicator) -> None:
+        super().__init__(trainer, checkpoint, holder)
         # The base class takes these two from the trainer, which sees only one process.
         self._rank = ranks.rank
         self._num_ranks = ranks.size
@@ -199,7 +200,7 @@ class UnawareTrainer(DividedTrainer):
         """Wraps `evaluation_loop`, so that it takes no longer than on the fastest rank alone. It is collective."""
         trainer = self._trainer
         evaluate = partial(original, loader, *arguments, **keywords)
-        if self._divider.worker.is_closed:  # The training has ended, so each rank evaluates by itself.
+        if self._divider.combiner.is_closed:  # The training has ended, so each rank evaluates by itself.
             return evaluate()
         is_plain = trainer.evaluation_loop.__module__ == "transformers.trainer"
         if keywords.get("prediction_loss_only"):
@@ -230,7 +231,7 @@ class UnawareTrainer(DividedTrainer):
 
     def _divide_loss(self, evaluate: Callable[[], Any], name: str) -> Any:
         """Divides the batches of an evaluation that yields only a loss. The ranks' results add up to that loss."""
-        with self._divider.worker.coordinator.stopwatch.during("divided_evaluation"):
+        with self._divider.coordinator.stopwatch.during("divided_evaluation"):
             # The shares of the training batches follow the ranks' speeds, and are the same on all ranks.
             output = self._in_turns(evaluate, _ranks_in_turn(self._divider.shares.recent_shares))
         own_loss = output.metrics.pop(name, 0.0)  # Without labels, there is no loss.
@@ -255,7 +256,7 @@ class UnawareTrainer(DividedTrainer):
         is_sender = self._rank == fast[0] and compute_metrics and len(fast) < len(shares)
         with overriding(trainer, compute_metrics=noting if is_sender else compute_metrics):
             output = self._in_turns(evaluate, itertools.repeat(self._rank if self._rank in fast else fast[0]))
-        with self._divider.worker.coordinator.without_time_limit():
+        with self._divider.coordinator.without_time_limit():
             metrics, calls = self._gather_with_metrics([output.metrics, calls])[fast[0]]
         self._has_large_predictions = None in calls
         if self._rank not in fast and self._has_large_predictions:
@@ -270,7 +271,7 @@ class UnawareTrainer(DividedTrainer):
         """Returns all ranks' values, and gives a trainer of TRL the metrics of all their batches. It is collective."""
         # These are the lists of values that TRL collects by name until it logs, or None for another trainer.
         trl_metrics = metrics_in(self._trainer, "eval")
-        by_rank = self._divider.worker.coordinator.all_gather_object(
+        by_rank = self._divider.coordinator.all_gather_object(
             "the trainer's evaluation", [own, dict(trl_metrics or {})]
         )
         if trl_metrics is not None:

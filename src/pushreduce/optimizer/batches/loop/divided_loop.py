@@ -139,7 +139,7 @@ class DividedLoop(DividedScript):
         send_passes_to(self.run_backward)
         # An algorithm that needs equal local batches has its own notice, which the base class has printed.
         if automatic is not None or worker.algorithm.follows_shares:
-            self.note_difference("; ".join([*differences_of_layers(worker.model), _PARTS_OF_LOOP]))
+            self.notices.note_difference("; ".join([*differences_of_layers(worker.model), _PARTS_OF_LOOP]))
 
     @property
     def _other_workers(self) -> set[GuardedWorker]:
@@ -418,7 +418,7 @@ class DividedLoop(DividedScript):
         )
         self._is_coupled = any(announcement.is_coupled for announcement in told)
         if self._is_coupled and self.shares.follow_speeds and not self._has_equal_sizes:
-            self.announce_equal_sizes()  # Such a loss was written for DDP's equal local batches.
+            self.notices.announce_equal_sizes()  # Such a loss was written for DDP's equal local batches.
         self._choose_least_rows()
         self._passes.mixes_gradients = self._has_equal_sizes
         if self.ranks.size > 1 and not self.skipped.schedulers:

@@ -3,7 +3,7 @@
 `SplitPolicy` decides whether micro-batches may be split by rows. The divider assigns the rows to the ranks by their
 speeds, and combines their gradients.
 
-`divider.note_difference` tells the user once of each way in which the job departs from training on one machine.
+`divider.notices.note_difference` tells the user once of each way in which the job departs from training on one machine.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from lightning_utilities.core.apply_func import apply_to_collection
 
+from pushreduce.gradients.micro_batches import DividedMicroBatches
+from pushreduce.gradients.named_algorithm import Synchroniser, combiner_of, stepped_by
+from pushreduce.gradients.passes import DividedPasses, with_own_generators
 from pushreduce.gradients.splitting.logged_values import MicroBatchId
 from pushreduce.gradients.splitting.policy import SplitPolicy
 from pushreduce.gradients.splitting.rows import Layout
 from pushreduce.gradients.splitting.split import RowSlice, scale_gradients
-from pushreduce.gradients.splitting.step import DividedStep
-from pushreduce.optimizer.batches.random_state import Generators, reseed
-from pushreduce.optimizer.optimizer import DistributedOptimizer
 from pushreduce.overrides import overriding
 from pushreduce.run.trainers.lightning.package import Package
 from pushreduce.run.trainers.lightning.records import Record, Recorder, is_empty
@@ -84,20 +84,21 @@ class Division:
     steps are delivered late: at the next merge, or by `deliver_late_records`.
     """
 
-    def __init__(self, package: Package, trainer: Trainer, optimizer: DistributedOptimizer) -> None:
+    def __init__(self, package: Package, trainer: Trainer, synchroniser: Synchroniser) -> None:
         self._package = package
         self._trainer = trainer
         self._loop = trainer.fit_loop.epoch_loop
         self._module = trainer.lightning_module
         self._has_own_hook = partial(package.has_own_hook, trainer)
-        self.optimizer = optimizer
-        self.divider = optimizer.batches.divide_micro_batches(trainer.accumulate_grad_batches)
+        self.synchroniser = synchroniser
+        self.optimizer = stepped_by(synchroniser)
+        self.divider = DividedMicroBatches(combiner_of(synchroniser), trainer.accumulate_grad_batches)
         self._num_job_steps = trainer.estimated_stepping_batches
         self.divider.expect_steps(self._num_job_steps, trainer.global_step)
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         self._owners = [*trainer.callbacks, *schedulers]
         """The objects besides the module whose attributes a pass might change."""
-        self._step = DividedStep(self.divider, self._owners)
+        self._step = DividedPasses(self.divider, self._owners)
         self._begin_policy()
         self._recorder = Recorder(package, trainer)
         self._num_steps = 0
@@ -110,7 +111,7 @@ class Division:
         self._repeat_if_indivisible()
         # The script may have asked for several devices, but each process uses one.
         if len(trainer.strategy.parallel_devices) > 1:
-            self.divider.note_difference(
+            self.divider.notices.note_difference(
                 "each step has the batch of one device, and not of all the Trainer's devices"
             )
 
@@ -223,7 +224,7 @@ class Division:
             return {}
         self._has_logged |= not is_empty(record)  # A record with nothing but outputs counts as empty.
         with self._trainer.precision_plugin.train_step_context():  # It may set the dtype of a logged value.
-            return self._recorder.replay(record, self.divider.note_difference)
+            return self._recorder.replay(record, self.divider.notices.note_difference)
 
     def deliver_late_records(self) -> None:
         """Delivers the records of the steps in which the ranks have not merged them. It is collective."""
@@ -238,7 +239,7 @@ class Division:
     def _deliver_late(self, records: Sequence[Record]) -> None:
         """Delivers records of earlier steps, and reports the delay unless all of them are empty."""
         if not all(map(is_empty, records)):
-            self.divider.note_difference(
+            self.divider.notices.note_difference(
                 "the first values that training_step has logged arrived some steps late"
             )
         for record in records:
@@ -259,17 +260,12 @@ class Division:
 
     def _run_slice(self, micro_batch: MicroBatch, row_slice: RowSlice) -> None:
         """Adds a slice's weighted gradient to the step's, and keeps its record for the next merge."""
-        device = self._module.device
-        position = self._trainer.global_step, row_slice.number  # `number` is the index of its micro-batch.
-        # The loaders of all ranks draw from these generators, so a pass must leave them as they are.
+        step_number = self._trainer.global_step
         with (
-            Generators().restoring(),
-            torch.random.fork_rng(devices=[device] if device.type == "cuda" else []),
+            with_own_generators(self._module.device, step_number, row_slice),
+            self._step.computing(row_slice, torch.initial_seed(), step_number) as record,
         ):
-            # This seeds Python and NumPy alike for all slices of a micro-batch. Torch is seeded for each slice below.
-            reseed(hash(position) % (1 << 31), are_wanted=(True, True, False))
-            with self._step.computing(row_slice, torch.initial_seed(), self._trainer.global_step) as record:
-                record.update(self._run_pass(micro_batch, row_slice.inputs()))
+            record.update(self._run_pass(micro_batch, row_slice.inputs()))
 
     def _run_pass(self, micro_batch: MicroBatch, inputs: Any) -> Record:
         """Runs `training_step` and the backward pass on some or all rows of a micro-batch, and returns the record."""
@@ -295,7 +291,7 @@ class Division:
     def _note_hooks(self) -> None:
         """Reports the script's hooks that run in another order, or see another gradient, than on one machine."""
         if after_each_pass := list(filter(self._has_own_hook, _AFTER_EACH_PASS)):
-            self.divider.note_difference(
+            self.divider.notices.note_difference(
                 f"each host's own part of the gradient goes to {listed(after_each_pass, 'and')} (under all-reduce "
                 "SGD, on_before_optimizer_step gets the whole)"
             )

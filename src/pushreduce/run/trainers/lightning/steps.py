@@ -21,6 +21,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from pushreduce import torch_private
+from pushreduce.gradients.mean_gradient import MeanGradient
+from pushreduce.gradients.named_algorithm import successor_of
+from pushreduce.optimizer import process
 from pushreduce.overrides import overriding, wrapping
 from pushreduce.run.trainers.lightning.division import Division, MicroBatch
 from pushreduce.run.trainers.lightning.package import Package
@@ -29,7 +32,6 @@ if TYPE_CHECKING:
     from lightning.pytorch import Trainer
     from torch.optim import Optimizer
 
-    from pushreduce.optimizer.optimizer import DistributedOptimizer
 
 _BATCH_END = "on_train_batch_end"
 
@@ -64,8 +66,7 @@ class DividedSteps:
         """Returns the context in which the trainer's loops run."""
         with ExitStack() as stack:
             # A single rank divides nothing. With several ranks, the strategy allows only one optimizer.
-            divides_batches = self._trainer.optimizers[0].batches.is_announced
-            if divides_batches:
+            if process.size() > 1:
                 call = self._package.module("trainer.call")
                 stack.enter_context(wrapping(call, _call_callback_hooks=self._call_hook))
                 stack.enter_context(wrapping(call, _call_lightning_module_hook=self._call_hook))
@@ -88,16 +89,24 @@ class DividedSteps:
         if self._division is not None:
             self._division.deliver_late_records()
             if self._held:
-                self._division.divider.note_difference(
+                self._division.divider.notices.note_difference(
                     "a validation in the middle of a step comes before the passes of that step"
                 )
 
     def _current_division(self) -> Division:
         """Returns the division for the present optimizer, which a hook may have replaced."""
-        (optimizer,) = self._trainer.optimizers
-        if self._division is None or self._division.optimizer is not optimizer:
-            self._division = Division(self._package, self._trainer, optimizer)
+        (synchroniser,) = self._trainer.strategy.synchronisers
+        if self._division is None or self._division.synchroniser is not synchroniser:
+            self._division = Division(self._package, self._trainer, synchroniser)
         return self._division
+
+    def _hand_over_if_due(self) -> None:
+        """Continues with an algorithm if `auto` must leave the default step. See `successor_of`."""
+        division = self._current_division()
+        mean = division.synchroniser
+        if isinstance(mean, MeanGradient) and (successor := successor_of(mean)) is not None:
+            division.deliver_late_records()
+            self._trainer.strategy.continue_with([successor])
 
     def _advance(self, original: Callable[..., None], fetcher: Any) -> None:
         """Wraps one iteration of Lightning's loop, to first compute the micro-batches that an earlier step has left."""
@@ -117,6 +126,8 @@ class DividedSteps:
             return moved
         self._is_drawing = False
         self._trainer.strategy.follow_optimizers(self._trainer)  # A hook may have replaced the optimizer.
+        if self._loop.batch_progress.current.ready % self._trainer.accumulate_grad_batches == 0:
+            self._hand_over_if_due()
         # An epoch's first step cannot be computed again, because every rank runs its first pass at once.
         begins_epoch = self._loop.batch_progress.current.ready < self._trainer.accumulate_grad_batches
         divider = self._current_division().divider
@@ -133,15 +144,14 @@ class DividedSteps:
 
     # -- divided steps ---------------------------------------------------------------------------------------------
 
-    def _run(
-        self, original: Callable[..., Any], optimizer: DistributedOptimizer, batch_idx: int, arguments: Any
-    ) -> Any:
+    def _run(self, original: Callable[..., Any], optimizer: Optimizer, batch_idx: int, arguments: Any) -> Any:
         """Wraps Lightning's automatic optimization of one micro-batch, and returns the `outputs` for the hooks.
 
         It holds the micro-batch, or takes a divided step if that is the step's last one. If the steps cannot be
         divided, it runs Lightning's own code instead.
         """
         division = self._current_division()
+        division.divider.combiner.begin_step()
         # The first pass of a fit or an epoch may create attributes that its step uses, so every rank runs it.
         is_first = batch_idx == 0 or not self._has_begun
         is_first_of_several = is_first and self._loop._should_accumulate()
@@ -163,7 +173,7 @@ class DividedSteps:
         keeps_generator = is_first_of_several and division.divider.ranks.mixes_devices
         with (
             torch.random.fork_rng(devices=[], enabled=keeps_generator),
-            optimizer.no_sync(),  # `_optimizer_step` combines the ranks' gradients.
+            division.divider.combiner.accumulating(),  # `_optimizer_step` combines the ranks' gradients.
         ):
             return original(optimizer, batch_idx, arguments)
 
@@ -185,7 +195,7 @@ class DividedSteps:
             if last_record is not None:
                 return outputs.get("loss")
             # The records were not merged in this step, so the loss is unknown, and 0 stands in for it.
-            has_gradients = bool(division.divider.worker.gradients)
+            has_gradients = any(each.grad is not None for each in division.divider.model.parameters())
             return torch.zeros(()) if has_gradients else None
 
         self._optimization._optimizer_step(last.batch_idx, closure)
@@ -213,7 +223,7 @@ class DividedSteps:
         run = partial(type(self._optimization).run, self._optimization, optimizer)
         for micro_batch in held:
             with micro_batch.as_current(self._loop):
-                with optimizer.no_sync():
+                with self._division.divider.combiner.accumulating():
                     outputs = run(micro_batch.batch_idx, micro_batch.arguments)
                 self._end_batch(micro_batch, outputs)
 
@@ -233,9 +243,11 @@ class DividedSteps:
         if (
             is_automatic
             and not has_scaler
-            and torch_private.has_scripts_code_in_step(division.optimizer.wrapped)
+            and torch_private.has_scripts_code_in_step(
+                getattr(division.optimizer, "wrapped", division.optimizer)
+            )
         ):
-            divider.note_difference(
+            divider.notices.note_difference(
                 "the optimizer's step pre-hook runs after the backward pass and not before it, which matters only if "
                 "it reads or changes the weights or the gradients (edit gradients in on_before_optimizer_step)"
             )

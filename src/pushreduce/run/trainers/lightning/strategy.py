@@ -1,8 +1,8 @@
 """The strategy with which all hosts train together, while Lightning sees one process with one device.
 
 `client()` is the connection to the process of `pushreduce run` that has started the script on this host. The base
-class, `ConsensusStrategy`, wraps the optimizer. It also loads the ranks' consensus in place of a rank's own weights for
-validations and checkpoints.
+class, `ConsensusStrategy`, follows the optimizer. It also loads the ranks' consensus in place of a rank's own weights
+for validations and checkpoints.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.remedies import note_unchanged_script
 from pushreduce.communication.runtime.agent import client
+from pushreduce.gradients.named_algorithm import Synchroniser, synchroniser_for
 from pushreduce.integrations.lightning_consensus import ConsensusStrategy
 from pushreduce.integrations.lightning_names import check_names
 from pushreduce.optimizer import process
@@ -50,9 +51,7 @@ class UnawareStrategy(ConsensusStrategy):
     """
 
     def __init__(self, package: Package) -> None:
-        assignment = client().assignment  # It has the algorithm and settings given to `pushreduce run`.
-        optimizer_arguments = {"algorithm": assignment.algorithm or AUTO, **assignment.settings}
-        super().__init__(worker="process", arguments=optimizer_arguments)
+        super().__init__(worker="process", arguments={})
         self._package = package
         self._fit: SharedFit | None = None
         """The fit that is running, or None while this process takes its decisions alone."""
@@ -96,7 +95,7 @@ class UnawareStrategy(ConsensusStrategy):
             yield
 
     def setup(self, trainer: Trainer) -> None:
-        """Sets the trainer up. For a fit, it also compares the hosts' jobs, wraps the optimizer and divides steps."""
+        """Sets the trainer up. For a fit, it also compares the hosts' jobs and divides steps."""
         # The metrics of torchmetrics hold the same states on all ranks, which must not be added up.
         keep_from_syncing(self.lightning_module)
         if trainer.state.fn != "fit":
@@ -108,8 +107,7 @@ class UnawareStrategy(ConsensusStrategy):
         fit.share_generators()  # `configure_optimizers` may begin to load the data.
         super().setup(trainer)
         self._is_fitting = True
-        self._running = []  # This forgets the optimizers of an earlier fit.
-        self._arguments["divide_batches"] = ranks.size > 1  # `DistributedOptimizer` gets these arguments.
+        self.synchronisers = []  # This forgets the optimizers of an earlier fit.
         self.follow_optimizers(trainer)  # It calls `_wrap` for each optimizer.
         self._fit = self._changes.enter_context(fit.installed())
         for callback in trainer.checkpoint_callbacks:
@@ -118,8 +116,8 @@ class UnawareStrategy(ConsensusStrategy):
             if hasattr(callback, "_link_checkpoint"):
                 self._changes.enter_context(wrapping(callback, _link_checkpoint=self._link_own_checkpoint))
 
-    def _wrap(self, optimizer: torch.optim.Optimizer) -> DistributedOptimizer:
-        """Returns a `DistributedOptimizer` around the script's optimizer, which must be a single plain one."""
+    def _wrap(self, optimizer: torch.optim.Optimizer) -> Synchroniser:
+        """Connects the script's optimizer to the other hosts. It must be a single plain one."""
         if len(self.optimizers) > 1 and process.size() > 1:
             raise UsageError(
                 "the hosts cannot divide the steps of a module with several optimizers: return one optimizer with "
@@ -128,10 +126,13 @@ class UnawareStrategy(ConsensusStrategy):
             )
         if isinstance(optimizer, DistributedOptimizer):
             raise UsageError(
-                "configure_optimizers returns a DistributedOptimizer, but pushreduce run wraps the optimizer itself: "
+                "configure_optimizers returns a DistributedOptimizer, but pushreduce run chooses the algorithm: "
                 "return the plain one, and name the algorithm with --algorithm"
             )
-        return super()._wrap(optimizer)
+        assignment = client().assignment  # It has the algorithm and settings given to `pushreduce run`.
+        algorithm = assignment.algorithm or AUTO
+        ranks = process.own_communicator()
+        return synchroniser_for(self.lightning_module, optimizer, ranks, algorithm, assignment.settings)
 
     def end_epoch(self) -> None:
         """Waits for all ranks at the end of an epoch. It is collective.

@@ -5,20 +5,66 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Sequence, Set
+from functools import partial
+from typing import Any, Protocol
 
 import torch
 from torch import nn
 
 from pushreduce import torch_private
-from pushreduce.algorithms.allreduce.bucket_layout import split_into_buckets
-from pushreduce.algorithms.base.progress import Stats
-from pushreduce.algorithms.components.averaged_gradients import dense_gradient
+from pushreduce.communication.interface.averaging import Averaging
 from pushreduce.communication.interface.handles import Handle
+from pushreduce.compression.bucket_layout import split_into_buckets
 from pushreduce.compression.buckets import GradientBuckets
+from pushreduce.compression.setting import Compression
 
 _MAX_CHANGED_ROUNDS = 2
 _NUM_SAMPLED_ELEMENTS = 1024
+
+
+class Traffic(Protocol):
+    """The running totals of a rank's messages."""
+
+    bytes_sent: int
+    messages: int
+
+
+def dense_gradient(parameter: nn.Parameter) -> torch.Tensor:
+    """Returns a parameter's gradient, which must exist. A sparse one is made dense, as ranks have different rows."""
+    gradient = parameter.grad
+    assert gradient is not None
+    if gradient.is_sparse:
+        warnings.warn(
+            "sparse gradients are averaged as dense ones: sparse=False saves the conversion", stacklevel=2
+        )
+        parameter.grad = gradient = gradient.to_dense()
+    return gradient
+
+
+def buckets_for(
+    communicator: Averaging,
+    parameters: Sequence[nn.Parameter],
+    compression: Compression,
+    *,
+    overlaps: bool = True,
+    **keywords: Any,
+) -> tuple[GradientBuckets, list[list[int]]]:
+    """Returns prepared buckets, and the parameter indices of each. It is collective, because "auto" times the link.
+
+    Args:
+        overlaps: see `layout_of`.
+        keywords: see `GradientBuckets`.
+    """
+    new_buckets = partial(GradientBuckets, communicator, parameters, compression, **keywords)
+    large = set(new_buckets().large_among(range(len(parameters))))
+    # The other formats keep the buckets by which stored runs have rounded.
+    tapers = compression.is_auto or compression.is_factored
+    layout = layout_of(parameters, large, overlaps=overlaps, tapers=tapers)
+    buckets = new_buckets(layout=layout)
+    buckets.prepare()
+    return buckets, layout
 
 
 def layout_of(
@@ -106,7 +152,7 @@ class GradientSender:
         buckets: GradientBuckets,
         parameters: Sequence[nn.Parameter],
         layout: Sequence[Sequence[int]],
-        stats: Stats,
+        stats: Traffic,
     ) -> None:
         self._buckets = buckets
         self._stats = stats

@@ -1,4 +1,4 @@
-"""Makes all ranks of a trainer compute the batches of rank 0.
+"""Makes all ranks compute the batches of rank 0.
 
 Each rank draws the batches from its own loader. They are the same unless the loaders shuffle with an unseeded
 generator, or read a stream with different numbers of workers. If they are not, rank 0 sends its own to the others.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import zlib
 from collections import UserDict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -18,6 +18,7 @@ from pushreduce.algorithms.base.differing import is_plain
 from pushreduce.algorithms.worker.coordinator import Coordinator
 from pushreduce.communication.interface.agreement import build_on_all
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.optimizer.batches.notices import Notices
 from pushreduce.optimizer.collectives import objects
 
 NUM_COMPARED_FIRST = 16
@@ -44,20 +45,14 @@ class SameBatches:
     """Compares the micro-batches that the ranks draw, and replaces them by rank 0's once their samples have differed.
 
     A comparison costs a round trip. After the first micro-batches, the ranks therefore compare only at the start of
-    each epoch. The draws in between go into `checksum`. All-reduce SGD sends that beside the gradients, so a difference
-    shows before the update, and the step is computed again. Other algorithms compare in draws 32, 64, 128 and so on.
-
-    Args:
-        say: Prints a notice.
-        note_difference: Takes a clause about what differs from one machine.
+    each epoch. The draws in between go into `checksum`. The default step sends that beside the gradients, so a
+    difference shows before the update, and the step is computed again. Named algorithms compare in draws 32, 64, 128
+    and so on.
     """
 
-    def __init__(
-        self, coordinator: Coordinator, say: Callable[[str], None], note_difference: Callable[[str], None]
-    ) -> None:
+    def __init__(self, coordinator: Coordinator, notices: Notices) -> None:
         self._coordinator = coordinator
-        self._say = say
-        self._note_difference = note_difference
+        self._notices = notices
         self.num_draws = 0
         self._num_micro_batches = 0
         self.checksum = 0
@@ -104,18 +99,18 @@ class SameBatches:
             self._begin_sending()
         elif values_differ:
             self.have_own_values = True
-            self._note_difference("each host draws its own augmentations")
+            self._notices.note_difference("each host draws its own augmentations")
 
     def _begin_sending(self) -> None:
         self._is_sending = True
         self.have_own_values = False
-        self._say(
+        self._notices.say(
             "the hosts draw different batches, so the first host sends its own to the others. To save that time, seed "
             "the loaders' generators and give all loaders the same number of workers"
         )
 
     def _note_missed_draws(self) -> None:
-        self._note_difference("the hosts have trained on different batches before that was noticed")
+        self._notices.note_difference("the hosts have trained on different batches before that was noticed")
 
     def _sent_by_rank_0(self, drawn: list[Any]) -> list[Any]:
         ranks = self._coordinator.communicator

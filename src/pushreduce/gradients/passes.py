@@ -1,4 +1,4 @@
-"""One rank's share of a trainer's steps. A trainer's adapter only runs a pass, and replays what passes have logged."""
+"""One rank's passes of a divided step. The caller only runs each pass, and replays what the passes have logged."""
 
 from __future__ import annotations
 
@@ -7,18 +7,20 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
 
+import torch
 from torch.nn import SyncBatchNorm
 
+from pushreduce.gradients.micro_batches import DividedMicroBatches
 from pushreduce.gradients.splitting.logged_values import LoggedValues
 from pushreduce.gradients.splitting.policy import SplitPolicy
 from pushreduce.gradients.splitting.rows import size_of
 from pushreduce.gradients.splitting.side_effects import SideEffects
 from pushreduce.gradients.splitting.split import RowSlice, weighing_gradients
-from pushreduce.optimizer.batches.micro_batches import DividedMicroBatches
+from pushreduce.optimizer.batches.random_state import Generators, reseed
 from pushreduce.settings.error_text import listed
 
 
-class DividedStep:
+class DividedPasses:
     """Gives a rank its slices of each step, weights their gradients, and collects their logs and side effects.
 
     All ranks run this in every step, after `policy.review` if there is a policy:
@@ -28,7 +30,7 @@ class DividedStep:
                 with step.computing(row_slice, seed) as logged:
                     logged.update(run_forward_and_backward(row_slice.inputs()))
 
-    Under all-reduce SGD, the gradients leave during the last slice's backward pass.
+    By default, the gradients leave during the last slice's backward pass.
 
     Args:
         divider: Divides the work by the ranks' speeds, and tells the user what differs from one machine.
@@ -50,7 +52,7 @@ class DividedStep:
         """Decides whether micro-batches are split by rows. Without a policy, they stay whole."""
         self.logged = LoggedValues(divider)
         self._side_effects = SideEffects(owners, merged)
-        layers = divider.worker.model.modules()
+        layers = divider.model.modules()
         self._has_sync_batchnorm = any(isinstance(layer, SyncBatchNorm) for layer in layers)
         self._may_communicate = may_communicate or self._has_sync_batchnorm
         self._step_number = 0
@@ -116,7 +118,7 @@ class DividedStep:
         is_unchanged_trainer = self.policy is not None
         mixes_ranks = divider.communicates and not divider.is_repeated_everywhere
         if is_unchanged_trainer and self._has_sync_batchnorm and mixes_ranks:
-            divider.note_difference(
+            divider.notices.note_difference(
                 "SyncBatchNorm normalises several hosts' micro-batches together, which changes the trained weights "
                 "(plain BatchNorm does not)"
             )
@@ -129,15 +131,14 @@ class DividedStep:
             seed: The numbers on which the pass's random draws depend, besides the slice's position in its step.
         """
         logged: dict[str, Any] = {}
-        worker = self.divider.worker
         sends = row_slice is self._sending_slice
         seeded = self._side_effects.seeded(
-            worker.algorithm.parameters.device, *seed, row_slice.number, row_slice.rows.start
+            self.divider.combiner.device, *seed, row_slice.number, row_slice.rows.start
         )
         with (
             # A rank that computes all passes draws the random numbers of one machine.
             nullcontext() if self.divider.is_repeated_everywhere else seeded,
-            weighing_gradients(worker.model, row_slice.weight),
+            weighing_gradients(self.divider.model, row_slice.weight),
             self.divider.last_pass(row_slice.weight) if sends else nullcontext(),
         ):
             yield logged
@@ -159,15 +160,26 @@ class DividedStep:
             before_update: Those that run between the last pass and the update.
         """
         if between_passes:
-            self.divider.note_difference(
+            self.divider.notices.note_difference(
                 f"the calls of {listed(between_passes, 'and')} do not alternate with all passes of a step, which "
                 "matters only if they read or change the weights or the gradients"
             )
-        if before_update and not self.divider.worker.has_mean_gradient:
-            self.divider.note_difference(
+        if before_update and not self.divider.combiner.has_mean_gradient:
+            self.divider.notices.note_difference(
                 f"each host's own part of the gradient goes to {listed(before_update, 'and')} (all-reduce SGD "
                 "gives it the whole)"
             )
+
+
+@contextmanager
+def with_own_generators(device: torch.device, step_number: int, row_slice: RowSlice) -> Iterator[None]:
+    """Returns a context for a pass that leaves all generators as they are, because every rank's loader draws from them.
+
+    Python and NumPy get the same seed for all slices of a micro-batch. `DividedPasses.computing` seeds torch.
+    """
+    with Generators().restoring(), torch.random.fork_rng(devices=[device] if device.type == "cuda" else []):
+        reseed(hash((step_number, row_slice.number)) % (1 << 31), are_wanted=(True, True, False))
+        yield
 
 
 def _in_equal_parts(wholes: Sequence[RowSlice], num_ranks: int, *, short: Collection[int]) -> list[RowSlice]:
