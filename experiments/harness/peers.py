@@ -7,8 +7,7 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
-from itertools import accumulate
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import distributed, nn
@@ -18,25 +17,13 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 import pushreduce
 
 POWER_SGD_RANK = 4
-
-
-class DiLoCoSettings(NamedTuple):
-    """The settings of torchft's DiLoCo. The defaults are those of the DiLoCo paper."""
-
-    period: int
-    outer_lr: float = 0.7
-    outer_momentum: float = 0.9
-    num_fragments: int = 1
-    delay: int = 0
-    """The steps for which a fragment is in flight."""
-    local_share: float = 0.0
-    """The weight of a worker's own fragment when the outer step arrives. With 0, the steps of the delay are lost."""
-    has_buckets: bool = False
-    """Whether parameters share an all-reduce. That costs a copy, and saves several round trips per parameter."""
+_OUTER_LR = 0.7
+_OUTER_MOMENTUM = 0.9
+"""This and the outer learning rate are those of the DiLoCo paper."""
 
 
 @contextmanager
-def ddp(model: nn.Module, hook: str, power_sgd_rank: int = POWER_SGD_RANK) -> Iterator[nn.Module]:
+def ddp(model: nn.Module, hook: str) -> Iterator[nn.Module]:
     """Yields `model` in a DDP wrapper on the default process group. `hook` is "", "fp16", "powersgd" or "ours"."""
     # The PowerSGD hook deadlocks on gloo if there are several buckets.
     one_bucket_mb = 1 + sum(each.nbytes for each in model.parameters()) // 2**20
@@ -46,7 +33,7 @@ def ddp(model: nn.Module, hook: str, power_sgd_rank: int = POWER_SGD_RANK) -> It
     if hook == "fp16":
         net.register_comm_hook(None, fp16_compress_hook)
     elif hook == "powersgd":
-        net.register_comm_hook(PowerSGDState(None, power_sgd_rank, start_powerSGD_iter=2), powerSGD_hook)
+        net.register_comm_hook(PowerSGDState(None, POWER_SGD_RANK, start_powerSGD_iter=2), powerSGD_hook)
     elif hook == "ours":
         net.register_comm_hook(pushreduce.CompressionState(bits="auto"), pushreduce.compression_hook)
     yield net
@@ -81,25 +68,16 @@ def require_torchft() -> None:
         )
 
 
-def fragments_of(model: nn.Module, num_fragments: int) -> list[nn.ParameterList]:
-    """Splits a model's parameters into consecutive parts of about equal size."""
-    fragments = [nn.ParameterList() for _ in range(num_fragments)]
-    sizes = [each.numel() for each in model.parameters()]
-    for parameter, size, end in zip(model.parameters(), sizes, accumulate(sizes), strict=True):
-        fragments[int(num_fragments * (end - size / 2) / sum(sizes))].append(parameter)
-    return fragments
-
-
 @contextmanager
 def torchft_diloco(
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
-    settings: DiLoCoSettings,
+    period: int,
     rank: int,
     size: int,
     allgather: Callable[[Any], list[Any]],
 ) -> Iterator[Any]:
-    """Adds the outer steps of torchft's DiLoCo to the steps of `optimizer`, and yields torchft's manager.
+    """Adds an outer step of torchft's DiLoCo to every `period` steps of `optimizer`, and yields torchft's manager.
 
     Each rank is its own replica group. A lighthouse on rank 0 tracks the membership.
     """
@@ -132,21 +110,9 @@ def torchft_diloco(
             init_sync=False,
         )
         stack.callback(manager.shutdown)
-        fragments = fragments_of(model, settings.num_fragments)
-        outer = [
-            torch.optim.SGD(each, settings.outer_lr, settings.outer_momentum, nesterov=True)
-            for each in fragments
-        ]
-        with DiLoCo(
-            manager,
-            fragments,
-            optimizer,
-            outer,
-            sync_every=settings.period,
-            use_bucketization=settings.has_buckets,
-            fragment_sync_delay=settings.delay,
-            fragment_update_alpha=settings.local_share,
-        ):
+        weights = nn.ParameterList(model.parameters())
+        outer = torch.optim.SGD(weights, _OUTER_LR, _OUTER_MOMENTUM, nesterov=True)
+        with DiLoCo(manager, [weights], optimizer, [outer], sync_every=period, use_bucketization=False):
             yield manager
         allgather(None)  # No rank may need the lighthouse when it stops.
 

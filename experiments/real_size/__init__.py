@@ -1,1 +1,1 @@
-"""Speed and memory at real model sizes and over long distances."""
+"""Speed and memory at real model sizes, and the planner's error."""

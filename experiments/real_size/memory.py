@@ -19,7 +19,7 @@ import psutil
 from experiments.harness import emulated_cluster, own_results, rank_jobs
 from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
 from experiments.real_size.memory_rank import RESERVE_BYTES
-from experiments.real_size.systems import BACKENDS, FAST_LINK_MBIT, OF_AUTO, algorithm_of
+from experiments.real_size.systems import BACKENDS, FAST_LINK_MBIT, algorithm_of
 from pushreduce import algorithms
 from pushreduce.communication.runtime.environment import find_commit
 from pushreduce.optimizer.keywords import settings_of
@@ -28,7 +28,6 @@ HERE = Path(__file__).parent
 SIZES = {"20M": (256, 9), "124M": (768, 12), "1B": (2048, 18)}
 """The width and the number of layers of each model. The smallest one only checks that the benchmark runs."""
 SYSTEMS = [*algorithms.specs(), "osgp", "diloco", "damped-pipesgd", "lasgd+bfloat16", "lasgd+2bit"]
-SYSTEMS += list(OF_AUTO)
 NEED_MPI = ("adpsgd", "preduce", "easgd", "parameter-server")
 NEED_LARGEST_MATRIX = ("powersgd",)
 """The systems that are documented to need a copy of the largest matrix too."""

@@ -29,7 +29,7 @@ from torch import nn
 
 import pushreduce
 from experiments.harness.rank_jobs import Rank
-from experiments.real_size.systems import OF_AUTO, algorithm_of, period_of
+from experiments.real_size.systems import algorithm_of, period_of
 from experiments.speed.benchmark.memory import reset_peak, resident_bytes
 
 RESERVE_BYTES = 1 << 30
@@ -125,9 +125,6 @@ def train(system: str, tensors: Tensors) -> None:
         tensors.backward(model)
         optimizer.step()
     optimizer.finish()
-    if system in OF_AUTO:  # These figures include an evaluation and a checkpoint.
-        with optimizer.consensus():
-            torch.save([model.state_dict(), optimizer.state_dict()], os.devnull)
     optimizer.close()
 
 

@@ -128,9 +128,8 @@ class Benchmark:
         # The ranks' optimizer states differ after local steps, and the next system might need equal ones.
         optimizer.state.clear()
         if system == "torchft":
-            diloco = peers.DiLoCoSettings(period_of(system))
             with peers.torchft_diloco(
-                model, optimizer, diloco, rank.number, rank.size, rank.allgather
+                model, optimizer, period_of(system), rank.number, rank.size, rank.allgather
             ) as manager:
                 yield Trainer(kind, model, optimizer)
                 peers.check_outer_steps(manager, 1 + self._job["rounds"])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from pushreduce.algorithms.auto.candidates import streaming
 from pushreduce.optimizer.keywords import settings_of
 
 BACKENDS = {"mpi": "MPI", "torch": "gloo"}
@@ -21,13 +20,7 @@ PEERS = {
     "torchft": "torchft's DiLoCo",
 }
 """The titles of PyTorch's own systems, which always run over gloo."""
-OF_AUTO: dict[str, tuple[str, dict[str, Any]]] = {
-    "scaled-4": ("localsgd", streaming(4, 1, 4, False).settings),
-    "whitened-4": ("localsgd", streaming(4, 1, 4, False, outer="whitened").settings),
-    "whitened-10": ("localsgd", streaming(10, 1, 2, False, outer="whitened").settings),
-    "low-rate-4": ("localsgd", streaming(4, 1, 4, False, outer="nesterov").settings),
-}
-_VARIANTS = OF_AUTO | {
+_VARIANTS: dict[str, tuple[str, dict[str, Any]]] = {
     "osgp": ("sgp", {"staleness": 1}),
     "damped-pipesgd": ("pipesgd", {"damped_rank": 4}),
     "diloco": (

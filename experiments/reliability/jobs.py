@@ -1,4 +1,4 @@
-"""Starts the real runs into which faults are injected, finds their processes, and checks their checkpoints."""
+"""Starts the real runs into which faults are injected, finds their processes, and replays them against the oracle."""
 
 from __future__ import annotations
 
@@ -9,16 +9,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
-import torch
-from torch.utils._pytree import tree_leaves
 
 from experiments.harness.checkout import PUSHREDUCE, TRAIN
 from experiments.harness.emulated_cluster import Emulated
 from experiments.harness.jobs import Job, is_open_mpi, python
 from pushreduce.research.cluster.emulated.plan import MARK
 from pushreduce.research.cluster.supervisor import checkpoints
-from pushreduce.research.training.checkpointing.checkpoint import find_state_damage
-from pushreduce.research.training.checkpointing.verified_files import load_state, read_sealed_json
 
 FOLDER = Path(__file__).resolve().parent
 
@@ -53,34 +49,11 @@ def newest_checkpoint(folder: Path) -> Path | None:
     return folder / "run" / "checkpoints" / names[-1] if names else None
 
 
-def check_checkpoint(folder: Path) -> None:
-    """Checks that every file of the run's newest checkpoint is intact, loads, and holds only finite numbers."""
-    checkpoint = newest_checkpoint(folder)
-    assert checkpoint is not None
-    manifest, damage = read_sealed_json(checkpoint / "manifest.json")
-    promise(manifest, f"the newest checkpoint is damaged: {damage}")
-    names = ["consensus", *(f"rank{rank}" for rank in range(len(manifest["facts"]["steps_by_rank"])))]
-    for state in (checkpoint / f"{name}.pt" for name in names):
-        damage = find_state_damage(state, manifest)
-        promise(not damage, f"the newest checkpoint is damaged: {damage}")
-        numbers = [each for each in tree_leaves(load_state(state)) if torch.is_tensor(each)]
-        promise(
-            all(each.isfinite().all() for each in numbers), f"{state.name} has values that are not finite"
-        )
-
-
 def check_replay(folder: Path) -> None:
     replay = subprocess.run(
         python(str(PUSHREDUCE), "replay", "run"), cwd=folder, capture_output=True, text=True
     )
     promise(replay.returncode == 0, f"the oracle disagrees: {replay.stdout[-200:]}{replay.stderr[-200:]}")
-
-
-def is_of_job(process: psutil.Process, folder: Path) -> bool:
-    """Returns whether a process runs in the job's directory, or was started by one that did (such as a watchdog)."""
-    with suppress(psutil.Error):
-        return process.cwd() == str(folder) or process.environ().get("PWD") == str(folder)
-    return False
 
 
 @contextmanager

@@ -1,1 +1,1 @@
-"""The experiments on a few hosts with slow links: `run`, `auto` and `join`."""
+"""The experiments on a few hosts with slow links: the speed of `run`, and the model that rounded gradients give."""

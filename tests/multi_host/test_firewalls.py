@@ -6,7 +6,7 @@ import shutil
 import pytest
 from emulated import python, warm_launcher, warm_training
 
-from experiments.slow_links.changing_hosts.train_hosts import TrainHosts, hide_behind_nat
+from experiments.slow_links.train_hosts import TrainHosts, hide_behind_nat
 
 pytestmark = pytest.mark.skipif(not shutil.which("nft"), reason="not installed: nftables")
 

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from experiments.slow_links.changing_hosts.train_hosts import hide_behind_nat
+from experiments.slow_links.train_hosts import hide_behind_nat
 from experiments.slow_links.unchanged_script.hosts import RunHosts
 
 AVERAGES = """

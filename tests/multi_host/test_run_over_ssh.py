@@ -5,13 +5,8 @@ import shutil
 
 import pytest
 from emulated import ROOT
+from ssh_hosts import LACKING, SshTerminal, close_ports, python_without_pushreduce
 
-from experiments.slow_links.unchanged_script.ssh_hosts import (
-    LACKING,
-    SshTerminal,
-    close_ports,
-    python_without_pushreduce,
-)
 from pushreduce.research.cluster.emulated import secure_shell
 
 pytestmark = pytest.mark.skipif(

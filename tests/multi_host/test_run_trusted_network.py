@@ -6,9 +6,9 @@ import sys
 import pytest
 import torch
 from emulated import ROOT
+from ssh_hosts import SshTerminal, close_ports
 
 from experiments.slow_links.unchanged_script.hosts import RunHosts
-from experiments.slow_links.unchanged_script.ssh_hosts import SshTerminal, close_ports
 from pushreduce.research.cluster.emulated import secure_shell
 
 SCRIPT = ROOT / "tests/end_to_end/unchanged/for_torchrun.py"

@@ -11,12 +11,11 @@ from pathlib import Path
 
 import pytest
 import torch
+from elastic_job import ElasticJob
 from emulated import IMPATIENT_TRAIN, ROOT, python, warm_launcher
 from linked_environment import build_wheel, copy_sources, install
 from safetensors.torch import load_file
 from tiny_pretrained import save_model
-
-from experiments.reliability.elastic import ElasticJob
 
 CHAT_TEMPLATE = "{% for each in messages %}{{ each.role }}: {{ each.content }}{{ eos_token }}{% endfor %}"
 

@@ -4,8 +4,8 @@
     python -m experiments.harness.tables.regenerate --copy-only    only copies the existing tables into the pages
 
 It measures and trains nothing, and reads only the published rows under experiments/. The training curves, the tables
-without stored rows, elastic.md, lost_disk.md, against_plan.md and the predictions of lasgd_paper/times are written only
-by their own commands, with --publish.
+without stored rows, against_plan.md and the predictions of lasgd_paper/times are written only by their own commands,
+with --publish.
 """
 
 from __future__ import annotations
@@ -21,33 +21,22 @@ from experiments.harness.readme_tables import copy_tables
 from experiments.harness.tables import algorithm_table
 from experiments.lasgd_paper.accuracy import analyse
 from experiments.lasgd_paper.times import reduced_scale
-from experiments.slow_links.task_suite import report as task_suite
-from experiments.slow_links.task_suite import same_job
-from experiments.slow_links.time_to_loss import report as time_to_loss
 from experiments.speed import network_tables
 from experiments.speed import tables as speed_tables
 from experiments.speed.simulator import against_emulated
 
 _WITH_REPORT = (
-    "slow_links.changing_hosts.behind_nat",
-    "slow_links.fine_tuning.one_rank",
     "lasgd_paper.accuracy.learning_curves.figures",
     "many_ranks.real_ranks",
     "many_ranks.simulated",
     "real_size.memory",
     "real_size.steps",
-    "real_size.transfers",
-    "reliability.checkpoints",
-    "reliability.provoke",
     "reliability.slowed",
     "sgp_paper.convergence",
     "slow_links.small_gpt.report",
-    "speed.simulator.against_simgrid",
     "speed.simulator.fair_links",
     "speed.simulator.overlap",
     "slow_links.task_suite.few_bits",
-    "slow_links.unchanged_script.three_links",
-    "slow_links.unequal_hosts.divided",
 )
 """The modules whose `report(folder)` writes their tables from the rows in that folder."""
 
@@ -65,9 +54,6 @@ def regenerate() -> None:
     reduced_scale.report(reduced_scale.FOLDER, reduced_scale.SPEED)
     against_emulated.report(against_emulated.FOLDER, against_emulated.FOLDER)
     algorithm_table.write_tables()
-    task_suite.write_report(EXPERIMENTS / "slow_links" / "task_suite")
-    same_job.write_report(EXPERIMENTS / "slow_links" / "task_suite")
-    time_to_loss.write_report(EXPERIMENTS / "slow_links" / "time_to_loss")
 
 
 def main() -> None:

@@ -1,1 +1,1 @@
-"""The speed and the memory of fine-tuning, beside TRL."""
+"""The memory of fine-tuning on a GPU, beside TRL's."""

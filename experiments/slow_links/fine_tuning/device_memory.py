@@ -8,7 +8,6 @@ It writes device_memory.md. The models are Llama's shapes with fake tensors, and
 from __future__ import annotations
 
 import weakref
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
@@ -108,17 +107,9 @@ def loss_of(model: CausalModel, tokens: torch.Tensor, *, is_trl: bool) -> Any:
     return model.inner(input_ids=tokens, attention_mask=mask, labels=tokens, fused_lm_head=True).loss
 
 
-def count(
-    config: LlamaConfig,
-    recipe: str,
-    *,
-    recomputes: bool,
-    is_trl: bool,
-    batch: tuple[int, int] = _BATCH,
-    on_gpu: bool = True,
-) -> Count:
-    """Counts a step on a GPU in bfloat16, or else on a CPU in float32."""
-    dtype = torch.bfloat16 if on_gpu else torch.float32
+def count(config: LlamaConfig, recipe: str, *, recomputes: bool, is_trl: bool) -> Count:
+    """Counts a step on a GPU in bfloat16."""
+    dtype = torch.bfloat16
     with torch.device("meta"):
         has_adapters = recipe != "fine-tune"
         inner = AutoModelForCausalLM.from_config(config, dtype=dtype if has_adapters else torch.float32)
@@ -138,10 +129,10 @@ def count(
         trained = [each for each in model.parameters() if each.requires_grad]
         # The fused AdamW needs no memory beyond its two moments.
         moments = [torch.zeros_like(each) for each in trained * 2]
-        with Peak() as counter, _kernels_of_gpu() if on_gpu else nullcontext():
+        with Peak() as counter, _kernels_of_gpu():
             counter.add([*model.parameters(), *moments])
-            with torch.autocast("cpu", torch.bfloat16, enabled=on_gpu):
-                loss = loss_of(model, torch.zeros(batch).long(), is_trl=is_trl)
+            with torch.autocast("cpu", torch.bfloat16):
+                loss = loss_of(model, torch.zeros(_BATCH).long(), is_trl=is_trl)
             loss.backward()
     # bitsandbytes needs real values. It unpacks one matrix at a time.
     saved = (dtype.itemsize - _NF4_BYTES) * sum(matrices) - dtype.itemsize * max(matrices)

@@ -1,1 +1,1 @@
-"""The tasks on which every setting of `--algorithm streaming` is validated."""
+"""The tasks on which gradients in few bits are compared with exact ones."""

@@ -6,7 +6,7 @@ import json
 import random
 import shutil
 import subprocess
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 from experiments.harness.checkout import ROOT
@@ -23,46 +23,27 @@ _MANUAL_BYTES, _MAX_PAGE_BYTES, _NUM_CHATS = 200_000, 4_000, 3000
 _TIMEOUT_SECONDS = 3600
 
 
-def _run_commands(names: Iterable[str]) -> None:
-    for name in names:
-        if not (ROOT / "data" / name).exists():
-            subprocess.run(_COMMANDS[name].split(), cwd=ROOT, check=True, timeout=_TIMEOUT_SECONDS)
-
-
-def prepare_language_model() -> None:
-    """Prepares only the text for pre-training."""
-    _run_commands(["documentation", "language_model"])
-
-
-def prepare_fashion_mnist() -> None:
-    _run_commands(["fashion-mnist"])
-
-
-def all_manual_pages() -> list[Path]:
-    """Returns the pages of scikit-learn's documentation."""
-    _run_commands(["documentation"])
-    return sorted((ROOT / "data" / "documentation").glob("sklearn.*"))
-
-
-def manual_pages(min_bytes: int) -> Iterator[Path]:
-    """Yields random short pages of scikit-learn's documentation, until they have this size together."""
-    pages = all_manual_pages()
+def _manual_pages() -> Iterator[Path]:
+    """Yields random short pages of scikit-learn's documentation, until they have `_MANUAL_BYTES` together."""
+    pages = sorted((ROOT / "data" / "documentation").glob("sklearn.*"))
     random.Random(0).shuffle(pages)
     num_bytes = 0
     for page in pages:
-        if num_bytes < min_bytes and page.stat().st_size <= _MAX_PAGE_BYTES:
+        if num_bytes < _MANUAL_BYTES and page.stat().st_size <= _MAX_PAGE_BYTES:
             num_bytes += page.stat().st_size
             yield page
 
 
 def prepare() -> None:
-    _run_commands(_COMMANDS)
     data = ROOT / "data"
+    for name, command in _COMMANDS.items():
+        if not (data / name).exists():
+            subprocess.run(command.split(), cwd=ROOT, check=True, timeout=_TIMEOUT_SECONDS)
     chats, manual = data / "task_suite" / "chats.jsonl", data / "task_suite" / "manual"
     if chats.exists():  # It is written last.
         return
     manual.mkdir(parents=True, exist_ok=True)
-    for page in manual_pages(_MANUAL_BYTES):
+    for page in _manual_pages():
         shutil.copy(page, manual)
     sides = [(data / "short_en_de" / f"train.{each}").read_text().split("\n") for each in ("en", "de")]
     pairs = random.Random(0).sample([pair for pair in zip(*sides, strict=True) if all(pair)], _NUM_CHATS)

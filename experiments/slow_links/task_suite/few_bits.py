@@ -9,71 +9,57 @@ runs/slow_links-task_suite/few_bits.csv are not repeated. It takes one core.
 
 from __future__ import annotations
 
-import gzip
-from collections.abc import Iterator, Sequence
-from functools import cache
+import math
+from collections.abc import Sequence
 from itertools import islice
 from pathlib import Path
 from statistics import fmean, stdev
+from typing import Any
 
 import torch
 from torch import nn
 
 from experiments.harness import own_results
-from experiments.harness.checkout import ROOT
 from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
-from experiments.slow_links.task_suite import data, problems
-from experiments.slow_links.task_suite.plan import ALL_TASKS, HERE, Task
-from experiments.slow_links.task_suite.results import Row
-from experiments.slow_links.task_suite.training import rate_factor, rows_of, validate
+from experiments.slow_links.task_suite import data
+from experiments.slow_links.task_suite.problems import Problem
+from experiments.slow_links.task_suite.tasks import TASKS
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.compression.bit_chooser import EARLY_BITS, EARLY_ROUNDS
 from pushreduce.compression.buckets import GradientBuckets
 from pushreduce.compression.setting import compression_of_width
 from pushreduce.workloads.batches import Batch
+from pushreduce.workloads.components.vocabulary import PADDING
 
+HERE = Path(__file__).parent
 _NUM_PIECES = 4
 """Every run computes a batch in these pieces, so that dropout and BatchNorm are the same for any number of hosts."""
 _EXACT, _RESHUFFLED = "1:32", "reshuffled"
 _TOLERANCE = 0.01
 _UNITS = "hosts", "bits", "shards"
+_WARMUP_SHARE = 0.1
+Row = dict[str, Any]
 
 
-@cache
-def _readme_problem() -> problems.Problem:
-    """Returns the model and the text of examples/small_gpt.py."""
-    from transformers import GPT2Config, GPT2LMHeadModel
-
-    text = gzip.decompress((ROOT / "examples" / "small_gpt.txt.gz").read_bytes())
-    tokens = torch.tensor(list(text)).unfold(0, 32, 32)
-    rows = tokens[torch.randperm(len(tokens), generator=torch.Generator().manual_seed(0))]
-    config = GPT2Config(
-        vocab_size=256, n_positions=32, n_embd=128, n_layer=4, n_head=4, bos_token_id=0, eos_token_id=0
-    )
-
-    def loss(model: nn.Module, batch: Batch) -> torch.Tensor:
-        return model(batch.inputs, labels=batch.targets, use_cache=False).loss
-
-    return problems.of_tensors(lambda: GPT2LMHeadModel(config), loss, rows, rows, 192)
+def _rows_of(batch: Batch, rows: slice) -> Batch:
+    """Returns a part of a batch. Only translation counts its samples, which are the tokens of the targets."""
+    inputs, targets = batch.inputs[rows], batch.targets[rows]
+    return Batch(inputs, targets, batch.sample_count and int((targets[:, 1:] != PADDING).sum()))
 
 
-def _trainers_adamw(model: nn.Module) -> torch.optim.Optimizer:
-    return torch.optim.AdamW(model.parameters(), weight_decay=0.0, fused=True)
-
-
-_TASKS = {
-    name: task for name, task in ALL_TASKS.items() if task.batch_size >= _NUM_PIECES and not task.variant_of
-} | {"readme": Task("The README's example", _readme_problem, _trainers_adamw, 2e-3, 400, 96)}
-
-
-def _batches(task: Task, seed: int) -> Iterator[Batch]:
-    return islice(task.problem().shards(1, task.batch_size, seed)[0], task.num_steps)
+@torch.no_grad()
+def _validation_loss(problem: Problem, model: nn.Module) -> float:
+    model.eval()
+    torch.manual_seed(0)  # The loss may add noise.
+    num_samples = sum(each.num_samples for each in problem.validation)
+    total = sum(problem.loss(model, each).item() * each.num_samples for each in problem.validation)
+    return total / num_samples if math.isfinite(total) else math.inf
 
 
 def _train(name: str, form: str, seed: int) -> tuple[Row, torch.Tensor]:
     """Returns the last loss with the bits per weight and step, and the change of the weights."""
-    task = _TASKS[name]
+    task = TASKS[name]
     problem = task.problem()
     num_hosts, bits, num_shards = map(int, f"{_EXACT if form == _RESHUFFLED else form}:1".split(":")[:3])
     torch.manual_seed(seed)
@@ -81,7 +67,8 @@ def _train(name: str, form: str, seed: int) -> tuple[Row, torch.Tensor]:
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     first = nn.utils.parameters_to_vector(trained).detach()
     optimizer = task.optimizer(model)
-    batches = list(_batches(task, seed + 100 * (form == _RESHUFFLED)))
+    order_seed = seed + 100 * (form == _RESHUFFLED)
+    batches = list(islice(problem.batches(task.batch_size, order_seed), task.num_steps))
 
     def shards_of(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
         """Divides a tensor by rows, as FSDP2 does. The format treats each shard as a matrix of its own."""
@@ -96,7 +83,7 @@ def _train(name: str, form: str, seed: int) -> tuple[Row, torch.Tensor]:
         for piece in range(host, _NUM_PIECES, num_hosts):
             if bounds[piece] < bounds[piece + 1]:
                 torch.manual_seed((seed * task.num_steps + step) * _NUM_PIECES + piece)
-                part = rows_of(batch, slice(bounds[piece], bounds[piece + 1]))
+                part = _rows_of(batch, slice(bounds[piece], bounds[piece + 1]))
                 (problem.loss(model, part) * (num_hosts * part.num_samples / batch.num_samples)).backward()
         gradients = (torch.zeros_like(each) if each.grad is None else each.grad for each in trained)
         return dict(enumerate(shard for gradient in gradients for shard in shards_of(gradient)))
@@ -116,20 +103,22 @@ def _train(name: str, form: str, seed: int) -> tuple[Row, torch.Tensor]:
                     parameter.grad = torch.cat(list(islice(ordered, len(shards_of(parameter)))))
                 nn.utils.clip_grad_norm_(trained, 1.0)
                 for group in optimizer.param_groups:
-                    group["lr"] = task.first_rate * _rate_factor(name, step)
+                    group["lr"] = task.rate * _rate_factor(name, step)
                 optimizer.step()
             communicator.barrier()
         return buckets.bytes_sent
 
     num_bytes = SimulatedCluster(num_hosts).run(on_host)[0]
-    result = {"loss": validate(problem, model)["loss"], "bits": 8 * num_bytes / task.num_steps / len(first)}
+    result = {"loss": _validation_loss(problem, model), "bits": 8 * num_bytes / task.num_steps / len(first)}
     return result, nn.utils.parameters_to_vector(trained).detach() - first
 
 
 def _rate_factor(name: str, step: int) -> float:
+    """Returns a linear warm-up, followed by a linear decay to zero."""
     if name == "readme":  # The example warms up for 20 steps.
         return min(step / 20, (400 - step) / 380)
-    return rate_factor(step, _TASKS[name].num_steps)
+    num_steps = TASKS[name].num_steps
+    return min((step + 1) / _WARMUP_SHARE, (num_steps - step) / (1 - _WARMUP_SHARE)) / num_steps
 
 
 def _measure(path: Path, task: str, seed: int, forms: Sequence[str]) -> None:
@@ -169,7 +158,7 @@ def _apart_of_reshuffled(rows: Sequence[Row]) -> float:
 def _table(rows: Sequence[Row]) -> str:
     forms = sorted({row["format"] for row in rows} - {_EXACT, _RESHUFFLED})
     lines = []
-    for name, task in _TASKS.items():
+    for name, task in TASKS.items():
         if own := [row for row in rows if row["task"] == name]:
             losses = [float(row["loss"]) for row in own if row["format"] == _EXACT]
             loss = f"{fmean(losses):.3f}" + (f" ± {stdev(losses):.3f}" if len(losses) > 1 else "")
@@ -187,7 +176,7 @@ def report(folder: Path) -> None:
 
 def main() -> None:
     parser = own_results.argument_parser(__doc__)
-    parser.add_argument("--tasks", nargs="*", choices=list(_TASKS), default=list(_TASKS))
+    parser.add_argument("--tasks", nargs="*", choices=list(TASKS), default=list(TASKS))
     parser.add_argument("--formats", nargs="+", default=["2:2", "4:4"])
     parser.add_argument("--num-seeds", type=int, default=5)
     arguments = parser.parse_args()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import random
 import sysconfig
 from collections.abc import Callable, Iterator
@@ -27,26 +28,22 @@ from pushreduce.workloads.settings import DataSettings
 class Problem:
     build_model: Callable[[], nn.Module]
     loss: Callable[[nn.Module, Batch], Tensor]
-    shards: Callable[[int, int, int], list[Iterator[Batch]]]
-    """Returns each worker's batches, given the number of workers, their batch size and the seed."""
+    batches: Callable[[int, int], Iterator[Batch]]
+    """Returns the training batches, given their size and the seed."""
     validation: list[Batch]
-    has_classes: bool = False
 
 
 def _of_workload(data: DataSettings, own: Any, validation_batch_size: int, num_batches: int) -> Problem:
     data = replace(data, data_dir=str(ROOT / "data" / str(data.data_dir)), num_loader_workers=0)
 
-    def open_shards(num_workers: int, batch_size: int, seed: int) -> list[Any]:
-        of_rank = workload_of_rank(
-            replace(data, batch_size_per_rank=batch_size), own, seed=seed, size=num_workers
-        )
-        return [of_rank(rank) for rank in range(num_workers)]
+    def open_workload(batch_size: int, seed: int) -> Any:
+        return workload_of_rank(replace(data, batch_size_per_rank=batch_size), own, seed=seed, size=1)(0)
 
-    (whole,) = open_shards(1, validation_batch_size, 0)
+    whole = open_workload(validation_batch_size, 0)
     return Problem(
         lambda: whole.place(whole.build_model(), torch.device("cpu"), torch.float32),
         whole.loss,
-        lambda *arguments: [each.train_batches() for each in open_shards(*arguments)],
+        lambda batch_size, seed: open_workload(batch_size, seed).train_batches(),
         list(islice(whole.validation_batches(), num_batches)),
     )
 
@@ -63,9 +60,9 @@ def translation() -> Problem:
 
 
 @cache
-def fine_tuning(sequence_length: int = 64, **settings: Any) -> Problem:
+def fine_tuning(**settings: Any) -> Problem:
     data = DataSettings("fine-tuning", "task_suite/manual", model="distilbert/distilgpt2")
-    return _of_workload(data, FineTuningSettings(sequence_length=sequence_length, **settings), 4, 6)
+    return _of_workload(data, FineTuningSettings(sequence_length=32, **settings), 4, 6)
 
 
 @cache
@@ -75,9 +72,9 @@ def lora() -> Problem:
 
 
 @cache
-def fashion(model: str, **partition: Any) -> Problem:
-    data = DataSettings("fashion-mnist", "fashion-mnist", model=model, **partition)
-    return replace(_of_workload(data, None, 100, 30), has_classes=True)
+def fashion(model: str) -> Problem:
+    data = DataSettings("fashion-mnist", "fashion-mnist", model=model)
+    return _of_workload(data, None, 100, 30)
 
 
 class _RowReader(nn.Module):
@@ -106,7 +103,7 @@ def denoising() -> Problem:
     def loss(model: nn.Module, batch: Batch) -> Tensor:
         return functional.mse_loss(model(batch.inputs + torch.randn_like(batch.inputs)), batch.inputs)
 
-    return replace(fashion("mlp"), build_model=build_model, loss=loss, has_classes=False)
+    return replace(fashion("mlp"), build_model=build_model, loss=loss)
 
 
 _ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
@@ -148,27 +145,27 @@ def classifier() -> Problem:
     def loss(model: nn.Module, batch: Batch) -> Tensor:
         return functional.cross_entropy(model(batch.inputs), batch.targets)
 
-    return replace(of_tensors(_TextClassifier, loss, tokens, targets, _NUM_HELD_OUT), has_classes=True)
+    return _of_tensors(_TextClassifier, loss, tokens, targets, _NUM_HELD_OUT)
 
 
-def of_tensors(
+def _of_tensors(
     build_model: Callable[[], nn.Module],
     loss: Callable[[nn.Module, Batch], Tensor],
     inputs: Tensor,
     targets: Tensor,
     num_held_out: int,
 ) -> Problem:
-    def batches(rank: int, num_workers: int, batch_size: int, seed: int) -> Iterator[Batch]:
+    def batches(batch_size: int, seed: int) -> Iterator[Batch]:
         generator = torch.Generator().manual_seed(seed)
         while True:
             order = num_held_out + torch.randperm(len(inputs) - num_held_out, generator=generator)
-            for rows in order[rank::num_workers].split(batch_size)[:-1]:
+            for rows in order.split(batch_size)[:-1]:
                 yield Batch(inputs[rows], targets[rows])
 
     return Problem(
         build_model,
         loss,
-        lambda num_workers, *rest: [batches(rank, num_workers, *rest) for rank in range(num_workers)],
+        batches,
         [Batch(inputs[rows], targets[rows]) for rows in torch.arange(num_held_out).split(100)],
     )
 
@@ -179,7 +176,7 @@ def little_data() -> Problem:
     whole = fashion("mlp")
     inputs = torch.cat([each.inputs for each in whole.validation])
     targets = torch.cat([each.targets for each in whole.validation])
-    return of_tensors(whole.build_model, whole.loss, inputs, targets, len(inputs) - 500)
+    return _of_tensors(whole.build_model, whole.loss, inputs, targets, len(inputs) - 500)
 
 
 _DECODER = "distilbert/distilgpt2"
@@ -224,7 +221,7 @@ def adapters() -> Problem:
         return -model(batch.inputs).mean() / (_LINE_TOKENS - 1)
 
     _, lines = _short_lines()
-    return of_tensors(_AdaptedDecoder, loss, lines, lines[:, 0], _NUM_HELD_OUT_LINES)
+    return _of_tensors(_AdaptedDecoder, loss, lines, lines[:, 0], _NUM_HELD_OUT_LINES)
 
 
 @cache
@@ -242,6 +239,24 @@ def preferences() -> Problem:
         return -functional.logsigmoid(_DPO_BETA * (margins(model, batch.inputs) - batch.targets)).mean()
 
     with torch.no_grad():
-        return of_tensors(
+        return _of_tensors(
             _AdaptedDecoder, loss, pairs, margins(_AdaptedDecoder(), pairs), _NUM_HELD_OUT_LINES
         )
+
+
+@cache
+def readme_example() -> Problem:
+    """Returns the model and the text of examples/small_gpt.py."""
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    text = gzip.decompress((ROOT / "examples" / "small_gpt.txt.gz").read_bytes())
+    tokens = torch.tensor(list(text)).unfold(0, 32, 32)
+    rows = tokens[torch.randperm(len(tokens), generator=torch.Generator().manual_seed(0))]
+    config = GPT2Config(
+        vocab_size=256, n_positions=32, n_embd=128, n_layer=4, n_head=4, bos_token_id=0, eos_token_id=0
+    )
+
+    def loss(model: nn.Module, batch: Batch) -> torch.Tensor:
+        return model(batch.inputs, labels=batch.targets, use_cache=False).loss
+
+    return _of_tensors(lambda: GPT2LMHeadModel(config), loss, rows, rows, 192)

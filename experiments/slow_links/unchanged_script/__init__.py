@@ -1,1 +1,1 @@
-"""What `pushreduce run` costs, and the model that it gives."""
+"""Benchmarks of unchanged scripts under `pushreduce run`."""

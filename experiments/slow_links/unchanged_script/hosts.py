@@ -8,14 +8,10 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from pathlib import Path
-
-import torch
-from safetensors.torch import load_file
 
 from experiments.harness import timing
 from experiments.harness.emulated_cluster import Emulated
-from experiments.slow_links.changing_hosts.train_hosts import TrainHosts
+from experiments.slow_links.train_hosts import TrainHosts
 
 _TIMEOUT_SECONDS = 3600
 
@@ -30,18 +26,6 @@ class RunHosts(TrainHosts):
         process = self.processes.pop(host)
         self.cluster.kill(host, wipe_disk=True)
         process.wait(60)
-
-
-def adapters_in(folder: Path, subfolder: str = "out") -> torch.Tensor:
-    """Returns the matrices that start at zero, so that their norm is the distance that they have moved."""
-    tensors = load_file(folder / subfolder / "adapter_model.safetensors")
-    return torch.cat([each.flatten() for name, each in sorted(tensors.items()) if "lora_B" in name])
-
-
-def printed_speed_up(output: str) -> float | None:
-    """Returns the speed-up in the last line of `run`, if the output has one."""
-    found = re.search(r"the job took .*?, at ([\d.]+) times", output)
-    return float(found[1]) if found else None
 
 
 def promised_model(output: str) -> str:

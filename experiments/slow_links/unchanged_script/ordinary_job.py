@@ -19,7 +19,7 @@ from experiments.harness import own_results, timing
 from experiments.harness.checkout import activated_environment
 from experiments.harness.emulated_cluster import Emulated, sent_by
 from experiments.harness.table_files import markdown_table, write_table
-from experiments.slow_links.changing_hosts.train_hosts import hide_behind_nat
+from experiments.slow_links.train_hosts import hide_behind_nat
 from experiments.slow_links.unchanged_script.hosts import RunHosts
 
 HERE = Path(__file__).parent
@@ -64,8 +64,7 @@ def _alone() -> dict[str, Any]:
 def _together(fleet: _Fleet) -> dict[str, Any]:
     cluster = Emulated("ordinary")
     options = (
-        f"--algorithm forecast --min-hosts {fleet.num_hosts} --processes {fleet.num_gpus} "
-        f"{_SCRIPT} {_NUM_STEPS} {_STEP_SECONDS}"
+        f"--min-hosts {fleet.num_hosts} --processes {fleet.num_gpus} {_SCRIPT} {_NUM_STEPS} {_STEP_SECONDS}"
     )
     hosts = RunHosts(cluster, [options] * fleet.num_hosts)
     link = f"--rate {fleet.megabits * _KILOBITS_PER_MEGABIT:.0f}kbit --delay 30"

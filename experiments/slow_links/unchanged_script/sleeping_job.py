@@ -1,7 +1,6 @@
 """An ordinary script for one machine, in which a sleep stands for a GPU. It has uneven rows, evaluates and saves.
 
-Its arguments are the number of steps, and the mean seconds of one. It writes `result.pt`. With `--even`
-after those, all steps take equally long and nothing is evaluated, so that the cost of an event stands out.
+Its arguments are the number of steps, and the mean seconds of one. It writes `result.pt`.
 """
 
 import sys
@@ -15,6 +14,8 @@ _ROWS = 2
 _MICRO_BATCHES = 8
 _EVALUATED_ROWS = 96
 _STEPS_PER_CHECKPOINT = 50
+_SPREAD_OF_LENGTHS = 0.6
+"""The standard deviation of the logarithm of a row's length."""
 _COST_OF_EVALUATION = 1 / 3
 """The time of a forward pass over that of both passes."""
 
@@ -56,14 +57,12 @@ def _padded(rows: list[dict[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
 
 
 def main() -> None:
-    is_even = "--even" in sys.argv
     torch.manual_seed(0)
     num_rows = int(sys.argv[1]) * _ROWS * _MICRO_BATCHES
     inputs = torch.randn(num_rows + _EVALUATED_ROWS, 16)
     labels = (inputs @ torch.randn(16, 4) / 3).tanh()
     # The lengths of chats are about log-normal, up to a limit.
-    spread = 0.0 if is_even else 0.6
-    lengths = (32 * torch.exp(spread * torch.randn(len(inputs)))).clamp(max=128).ceil()
+    lengths = (32 * torch.exp(_SPREAD_OF_LENGTHS * torch.randn(len(inputs)))).clamp(max=128).ceil()
     rows = [
         {"inputs": each, "labels": label, "attention_mask": torch.ones(int(length))}
         for each, label, length in zip(inputs, labels, lengths, strict=True)
@@ -78,7 +77,7 @@ def main() -> None:
         num_train_epochs=1,
         warmup_steps=10,
         logging_steps=10,
-        eval_strategy="no" if is_even else "steps",
+        eval_strategy="steps",
         eval_steps=_STEPS_PER_CHECKPOINT,
         save_steps=_STEPS_PER_CHECKPOINT,
         disable_tqdm=True,

@@ -21,7 +21,7 @@ from experiments.harness import own_results, peers, timing
 from experiments.harness.checkout import ROOT
 from experiments.harness.emulated_cluster import Emulated
 from experiments.harness.table_files import markdown_table, read_rows, replace_rows, write_table
-from experiments.slow_links.changing_hosts.train_hosts import SECRET
+from experiments.slow_links.train_hosts import SECRET
 from experiments.slow_links.unchanged_script import full_size_ddp_job
 from experiments.slow_links.unchanged_script.hosts import chosen_width
 from pushreduce.communication.runtime.environment import find_commit
@@ -106,15 +106,14 @@ def _measure(path: Path, link: str, run_number: int, shapes_file: Path) -> None:
 
 
 def report(folder: Path) -> None:
-    """Writes the README's table and the detailed one from the rows in `folder`."""
+    """Writes the table of the rows in `folder`."""
     rows = read_rows(folder / _ROWS)
     seconds_alone = median(float(row["step_seconds"]) for row in rows if row["method"] == _ALONE)
 
     def speed_up(run: dict[str, Any]) -> float:
         return len(_METHODS[run["method"]].hosts) * seconds_alone / float(run["step_seconds"])
 
-    summary = []
-    details = []
+    lines = []
     for link, (_, methods) in _LINKS.items():
         runs_of = {
             name: [row for row in rows if (row["link"], row["method"]) == (link, name)] for name in methods
@@ -123,22 +122,16 @@ def report(folder: Path) -> None:
             milliseconds = timing.median_and_range([1000 * float(run["step_seconds"]) for run in runs], 0)
             speed_ups = timing.median_and_range([speed_up(run) for run in runs], 2)
             choices = " or ".join(dict.fromkeys(run["choice"] for run in runs))
-            details.append([link, name, len(runs), milliseconds, speed_ups, choices])
-        medians = {name: median(map(speed_up, runs)) for name, runs in runs_of.items()}
-        best_hook = max(medians.get(_FLOAT16, 0.0), medians.get(_POWER_SGD, 0.0))
-        summary.append([link, *(f"{figure:.1f}" for figure in (medians[_DDP], best_hook, medians[_RUN]))])
-    write_table(
-        folder / "three_links.md", markdown_table(["Link", "DDP", "DDP's fastest hook", _RUN], summary)
-    )
+            lines.append([link, name, len(runs), milliseconds, speed_ups, choices])
     headings = ["Link", "Method", "Runs", "Step, ms", "Speed-up", "Chosen width"]
-    write_table(folder / "three_links_details.md", markdown_table(headings, details))
+    write_table(folder / "three_links.md", markdown_table(headings, lines))
 
 
 def main() -> None:
     parser = own_results.argument_parser(__doc__)
     parser.add_argument("--num-runs", type=int, default=3)
     arguments = parser.parse_args()
-    names = [_ROWS, "three_links.md", "three_links_details.md"]
+    names = [_ROWS, "three_links.md"]
     with (
         own_results.beside(HERE, names, publish=arguments.publish) as folder,
         tempfile.TemporaryDirectory() as scratch,

@@ -87,7 +87,6 @@ def main() -> None:
     write_rows(arguments.output / "results.csv", results, COLUMNS, num_digits=5)
     print_table(results, facts)
     print(f"\n{arguments.output / 'results.csv'}")
-    print_published(arguments.part)
 
 
 def judge(results: list[dict[str, Any]], facts: dict[str, Any]) -> None:
@@ -95,16 +94,6 @@ def judge(results: list[dict[str, Any]], facts: dict[str, Any]) -> None:
     for result in results:
         result["commit"] = facts["commit"]
         result["bound"], result["verdict"] = timing.judge(result["median"], BOUNDS.get(result["figure"]))
-
-
-def print_published(part: str) -> None:
-    """Prints the results in the committed log of a part, or in all of them."""
-    for path in sorted(Path(__file__).parent.glob(f"log_{'*' if part == 'all' else part}.jsonl")):
-        facts, *jobs = map(json.loads, path.read_text().splitlines())
-        results = [result for job in jobs for result in job.get("figures", ())]
-        judge(results, facts)
-        print(f"\nThe published results ({path}):\n")
-        print_table(results, facts)
 
 
 class Bench:

@@ -18,8 +18,8 @@ command prints tables of iteration time, exposed communication, arithmetic, accu
 code is 2 after a mistake in the options or the file.
 
 Quality is not predicted. The plan recommends all-reduce SGD, or else the setting that `--algorithm streaming` would
-choose, which has been validated on a suite of tasks. The accuracies in the tables are from experiments on small images,
-and help to decide what else is worth a trial.
+choose. The accuracies in the tables are from experiments on small images, and help to decide what else is worth a
+trial.
 """
 
 from __future__ import annotations

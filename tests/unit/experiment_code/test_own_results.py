@@ -1,12 +1,12 @@
 """Tests that an experiment computes its own results, and changes the published ones only with --publish."""
 
 import importlib
-import math
 import os
 import sys
 from unittest.mock import Mock
 
 import pytest
+import torch
 
 from experiments.harness import own_results
 from experiments.harness.checkout import EXPERIMENTS
@@ -102,26 +102,22 @@ def command(monkeypatch, capsys):
     [
         ("many_ranks.simulated --ranks 8", "train", "many_ranks/simulated.csv"),
         ("many_ranks.real_ranks lasgd-8", "measure", "many_ranks/real_ranks.csv"),
-        (
-            "slow_links.fine_tuning.one_rank steps --num-seeds 1 --recipes lora",
-            "measure_steps",
-            "slow_links/fine_tuning/steps.csv",
-        ),
     ],
 )
 def test_a_published_case_is_measured_and_stored_alone(command, monkeypatch, runs, line, function, file):
     row = read_rows(EXPERIMENTS / file)[0]
     monkeypatch.setattr(f"experiments.{line.split()[0]}.{function}", lambda *_: row)
     command(line)
-    assert read_rows(runs / file.replace("slow_links/", "slow_links-")) == [row]
+    assert read_rows(runs / file) == [row]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("program", ["run --rules streaming-2.5", "same_job"])
-def test_the_suite_resumes_only_its_own_runs(command, monkeypatch, runs, program):
-    train = Mock(side_effect=lambda run: {"loss": math.log(run.rate) ** 2 + 1 / run.steps, "time_share": 0.5})
-    monkeypatch.setattr("experiments.slow_links.task_suite.run.train", train)
+def test_the_table_of_few_bits_resumes_only_its_own_runs(command, monkeypatch, runs):
+    train = Mock(return_value=({"loss": 1.0, "bits": 2.0}, torch.ones(2)))
+    monkeypatch.setattr("experiments.slow_links.task_suite.few_bits._train", train)
     monkeypatch.setattr("experiments.slow_links.task_suite.data.prepare", Mock())
+    # These settings would outlive the test.
+    monkeypatch.setattr(torch, "set_num_threads", Mock())
+    monkeypatch.setattr(torch, "set_flush_denormal", Mock())
     for _ in range(2):
-        command(f"slow_links.task_suite.{program} --tasks convolutional --num-seeds 1")
-        assert train.call_count == len(read_rows(runs / "slow_links-task_suite" / "results.csv")) > 0
+        command("slow_links.task_suite.few_bits --tasks convolutional --num-seeds 1")
+        assert train.call_count == len(read_rows(runs / "slow_links-task_suite" / "few_bits.csv")) > 0

@@ -30,9 +30,7 @@ def imported_names(path: Path) -> set[str]:
 def test_every_module_can_be_imported() -> None:
     """Experiments are run rarely, so a name that was removed from pushreduce would otherwise go unnoticed."""
     modules = [
-        ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
-        for path in FILES
-        if path.name != "in_simgrid.py"  # It runs under Debian's Python, which has SimGrid.
+        ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__") for path in FILES
     ]
     program = f"""
 import sys, {", ".join(modules)}

@@ -38,7 +38,6 @@ def test_a_rerun_replaces_only_its_own_rows(tmp_path):
 def test_every_default_system_has_valid_settings(system):
     assert settings_of(*algorithm_of(system)) is not None
     periods = {"diloco": period_of("torchft"), "localsgd": 8, "easgd": 4}
-    periods |= {"scaled-4": 4, "whitened-4": 4, "whitened-10": 10, "low-rate-4": 4}
     assert period_of(system) == periods.get(system, 1)
 
 

@@ -22,11 +22,8 @@ DOCUMENTS = [
     *sorted(ROOT.glob("docs/*.md")),
     *sorted(ROOT.glob("experiments/**/README.md")),
 ]
-TRL_SFT = "slow_links/trl_sft/results.md"
 SMALL_GPT = "slow_links/small_gpt/results.md"
 RATIO = "slow_links/small_gpt/ratio.md"
-DIVIDED = "slow_links/unequal_hosts/divided_trainer.md"
-SAME_JOB = "slow_links/task_suite/same_job_bounds.md"
 
 
 def prose(document: Path) -> str:
@@ -116,11 +113,7 @@ def test_the_readme_has_the_published_accuracies_of_table_1() -> None:
         ("README.md", "script **{:.2f} times as fast", SMALL_GPT, "pushreduce run", "Speed-up"),
         ("README.md", "medians of {:.0f} runs", SMALL_GPT, "pushreduce run", "Runs"),
         ("README.md", "float16 hook reached {:.2f}", SMALL_GPT, "DDP with float16 |", "Speed-up"),
-        ("README.md", "finished {:.2f} times as fast", TRL_SFT, "Two hosts, pushreduce run", "Speed-up"),
-        ("README.md", "and {:.2f} with a forecast", TRL_SFT, "Two hosts, with a forecast", "Speed-up"),
         ("README.md", "and PowerSGD {:.2f} at", SMALL_GPT, "DDP with PowerSGD of rank 8", "Speed-up"),
-        ("README.md", "PowerSGD reached {:.2f}.", TRL_SFT, "Two hosts, DDP with PowerSGD", "Speed-up"),
-        ("README.md", "steps of {:.0f} s]", TRL_SFT, "One machine |", "A later step"),
         ("README.md", "hosts with {:.0f} Mbit/s", RATIO, "This job", "Link"),
         (
             "README.md",
@@ -129,12 +122,6 @@ def test_the_readme_has_the_published_accuracies_of_table_1() -> None:
             "LASGD | `horovodrun` | 128 | 1",
             "Top-1",
         ),
-        ("docs/results.md", "equal hosts are {:.2f} times", DIVIDED, "Two equal", "Speed-up"),
-        ("docs/results.md", "and four {:.2f} times", DIVIDED, "Four equal", "Speed-up"),
-        ("docs/results.md", "fill {:.1f} %", "slow_links/changing_hosts/behind_nat.md", "0", "Live time"),
-        ("docs/results.md", "Of {:.0f} cases", SAME_JOB, "All", "Cases"),
-        ("docs/results.md", "{:.0f} reach its loss", SAME_JOB, "All", "At most"),
-        ("docs/results.md", "{:.0f} beat", SAME_JOB, "All", "Below"),
     ],
 )
 def test_a_headline_figure_is_the_published_one(page, sentence, table, row, column) -> None:
@@ -144,20 +131,6 @@ def test_a_headline_figure_is_the_published_one(page, sentence, table, row, colu
     (cell,) = (cell for heading, cell in cells.items() if heading.strip().startswith(column))
     figure = float(cell.split()[0])
     assert sentence.format(figure) in (ROOT / page).read_text()
-
-
-@pytest.mark.parametrize(
-    ("sentence", "source", "setting"),
-    [
-        ("and {} Mbit/s, `trl sft`", "trl_sft/job.py", r"--rate (\d+)mbit"),
-        ("sleeps of {} s", "unchanged_script/three_links.py", r"_PASS_SECONDS = ([\d.]+)"),
-    ],
-)
-def test_a_condition_in_the_readme_is_the_experiments_setting(
-    sentence: str, source: str, setting: str
-) -> None:
-    (value,) = re.findall(setting, (ROOT / "experiments" / "slow_links" / source).read_text())
-    assert sentence.format(value) in (ROOT / "README.md").read_text()
 
 
 def test_every_script_is_listed() -> None:

@@ -2,7 +2,7 @@
 
 Most candidates are streaming Local SGD: the workers take local steps, and average one fragment of the model at a time
 in the background. An outer step, the step of a second optimizer, then applies the workers' mean change to that
-fragment. `LocalSGDSettings` explains the settings, and experiments/slow_links/task_suite validates the candidates.
+fragment. `LocalSGDSettings` explains the settings.
 
 Workers "at their own pace" take further steps instead of waiting for an average, so a fast one takes more
 steps than a slow one. The period and the staleness of a candidate then count the slowest worker's steps.

@@ -8,9 +8,9 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from message_patterns import arrival_seconds, ring_allreduce
 from torch import nn
 
-from experiments.speed.simulator.message_patterns import arrival_seconds, ring_allreduce
 from pushreduce.algorithms.allreduce.algorithm import AllReduceSGD
 from pushreduce.algorithms.lasgd.algorithm import LASGD
 from pushreduce.algorithms.lasgd.settings import LASGDSettings

@@ -1,7 +1,6 @@
 """Runs patterns of dependent messages, such as a ring all-reduce, on the simulated network.
 
-The arrival times are used to validate the simulator: its closed-form time of an all-reduce in the unit tests, and its
-network against another simulator in `against_simgrid.py`.
+The arrival times validate the simulator's closed-form time of an all-reduce.
 """
 
 from __future__ import annotations
@@ -16,14 +15,13 @@ from pushreduce.communication.simulated.cluster.queues import EventQueue
 
 @dataclass(frozen=True)
 class Message:
-    """A message between two hosts. It is sent `delay_seconds` after all messages that it depends on have arrived."""
+    """A message between two hosts. It is sent once all messages that it depends on have arrived."""
 
     source: int
     target: int
     num_bytes: float
-    delay_seconds: float = 0.0
     waits_for: tuple[int, ...] = ()
-    """The indices of the messages that it depends on. If there are none, the delay counts from time 0."""
+    """The indices of the messages that it depends on. If there are none, it is sent at time 0."""
 
 
 def ring_allreduce(host_of_rank: Sequence[int], num_bytes: float) -> list[Message]:
@@ -78,7 +76,7 @@ def arrival_seconds(
         network.transfer(message.source, message.target, message.num_bytes, partial(arrive, index))
 
     def schedule(index: int) -> None:
-        queue.at(queue.now() + messages[index].delay_seconds, partial(start, index))
+        queue.at(queue.now(), partial(start, index))
 
     def arrive(index: int) -> None:
         arrivals[index] = queue.now()

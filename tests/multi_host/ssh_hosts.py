@@ -9,7 +9,7 @@ import venv
 from pathlib import Path
 
 from experiments.harness.emulated_cluster import Emulated
-from experiments.slow_links.changing_hosts.train_hosts import TrainHosts
+from experiments.slow_links.train_hosts import TrainHosts
 
 LACKING = "msgspec"
 _RULES = (

@@ -1,4 +1,4 @@
-"""Runs `pushreduce train --join` on emulated hosts."""
+"""Starts `pushreduce train` on each emulated host, watches the output, and hides hosts behind NATs."""
 
 from __future__ import annotations
 
@@ -7,14 +7,11 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import IO
 
-import psutil
-
 from experiments.harness.checkout import python_path
-from experiments.harness.emulated_cluster import Emulated, processes_in
+from experiments.harness.emulated_cluster import Emulated
 
 SECRET = "the secret of an emulated job"
 _INSIDE = "192.168.77.2"
@@ -32,18 +29,6 @@ def hide_behind_nat(cluster: Emulated, host: int) -> None:
     (network,) = re.findall(r"^(\S+/\d+) dev eth0", cluster.output("ip", "route", host=host), re.MULTILINE)
     script = f"ip address replace {_INSIDE}/32 dev lo && ip route replace {network} dev eth0 src {_INSIDE}"
     cluster.output("sh", "-c", f'{script} && nft "$0"', _RULES, host=host)
-
-
-@contextmanager
-def capturing(cluster: Emulated, path: str) -> Iterator[None]:
-    """Writes all TCP packets between the hosts to a file."""
-    (switch,) = (each.name for each in cluster.namespaces() if "-node" not in each.name)
-    command = f"ip netns exec {switch} tcpdump -Z root -Uqi any -Q out -w".split()
-    with subprocess.Popen([*command, path, "tcp"]) as tcpdump:
-        try:
-            yield
-        finally:
-            tcpdump.terminate()
 
 
 class TrainHosts:
@@ -111,8 +96,3 @@ class TrainHosts:
         self.watch(0.0)
         hosts, self.processes = sorted(self.processes), {}
         return hosts
-
-    def family(self, host: int) -> list[psutil.Process]:
-        (namespace,) = (each for each in self.cluster.namespaces() if each.name.endswith(f"node{host}"))
-        processes = map(psutil.Process, processes_in({namespace.stat().st_ino}))
-        return [each for each in processes if "train" in each.cmdline()]

@@ -1,1 +1,0 @@
-"""What kills, freezes, outages and joins cost a job whose hosts come and go."""

@@ -1,1 +1,0 @@
-"""An unchanged `trl sft` on one emulated host and on two, under `pushreduce run` and under DDP."""
