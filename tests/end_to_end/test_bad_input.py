@@ -119,7 +119,7 @@ def test_settings(name, num_ranks, tmp_path, assert_refused_here):
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (["--seed", "1"], ["--seed is 1 on rank 1 of", "but 0 elsewhere"]),
+        (["--seed", "1"], ["--seed is 0 on rank 0 of", "but 1 on rank 1 of"]),
         (["--settings", "nowhere.yaml"], ["nowhere.yaml", "rank 1"]),
     ],
     ids=["other-seed", "file-on-one-host"],

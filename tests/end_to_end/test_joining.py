@@ -102,7 +102,11 @@ def test_a_script_with_other_data_or_another_optimizer_is_refused(hosts):
     until_shown(jobs[0], "membership 1")
     for old, new, message in [
         ("pixels / 16", "pixels / 255", "the checksum of some samples of the sampler's data set is"),
-        ("lr=0.1", "lr=0.1, weight_decay=0.1", "the optimizer's weight_decay is 0 there and 0.1 here"),
+        (
+            "lr=0.1",
+            "lr=0.1, weight_decay=0.1",
+            "the optimizer's weight_decay is 0 on that host but 0.1 on this one",
+        ),
     ]:
         finished = start("other.py", script.replace(old, new)).finish()
         assert finished.exit_code == 2, finished.output

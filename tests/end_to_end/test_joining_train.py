@@ -14,8 +14,8 @@ def test_a_host_that_differs_is_refused_and_the_job_does_not_notice(hosts):
     until_shown(jobs[0], "membership 1")
     cases = [
         ((), {"PUSHREDUCE_SECRET": "another secret for tests"}, "has another secret: set PUSHREDUCE_SECRET"),
-        (("--base-lr", "0.003"), {}, "--base-lr is 0.04 there and 0.003 here"),
-        (("--dataset", "synthetic"), {}, "--dataset is digits there and synthetic here"),
+        (("--base-lr", "0.003"), {}, "--base-lr is 0.04 on that host but 0.003 on this one"),
+        (("--dataset", "synthetic"), {}, "--dataset is digits on that host but synthetic on this one"),
         (("--model", "cnn"), {}, "the number of trainable weights is"),
     ]
     for number, (options, variables, message) in enumerate(cases):

@@ -416,14 +416,17 @@ ctypes.CDLL(copy)
 DIFFERENT = {
     "a version": (
         "host_facts.version = lambda name, real=host_facts.version: '1.0' if name == 'numpy' else real(name)",
-        "numpy is 1.0 on rank 1",
+        r"numpy is .* but 1\.0 on rank 1",
     ),
     "a file": (
         "host_facts.code = lambda: {'pushreduce/a.py': str(rank)}",
-        "pushreduce/a.py differs on rank 1",
+        "pushreduce/a.py differs between rank 0 .* and rank 1",
     ),
-    "a variable": ("os.environ['HOROVOD_FUSION_THRESHOLD'] = '7'", "HOROVOD_FUSION_THRESHOLD is 7 on rank 1"),
-    "a setting": ("settings['--seed'] = '7'", "--seed is 7 on rank 1"),
+    "a variable": (
+        "os.environ['HOROVOD_FUSION_THRESHOLD'] = '7'",
+        "HOROVOD_FUSION_THRESHOLD is .* but 7 on rank 1",
+    ),
+    "a setting": ("settings['--seed'] = '7'", "--seed is 0 .* but 7 on rank 1"),
     "a clock": ("time.time = lambda: 1e10", "the clock of rank 1"),
 }
 
@@ -452,7 +455,7 @@ connection.connect()
     code, output = run(tmp_path, body, *ranks(2))
     assert code == 2, output
     for name, (_, refusal) in DIFFERENT.items():
-        assert f"{name}: {refusal}" in output, output
+        assert re.search(f"{name}: {refusal}", output), output
     assert "error: Horovod cannot be loaded (it was built for torch 1.13.1, and " in output
 
 

@@ -124,7 +124,7 @@ def _agree_on_settings(request: Request, communicator: Communicator) -> Settings
     own = {"settings": _by_option(settings)}
     if len(set(communicator.allgather(consistency.fingerprint(own)))) > 1:
         hosts, facts = zip(*communicator.allgather((socket.gethostname(), own)), strict=True)
-        if found := consistency.differences(facts, hosts):
+        if found := consistency.mismatches(facts, hosts):
             raise AgreedError(found[0].text)
     if request.unresumed.trace and communicator.rank == 0:
         shutdown.say("warning: a trace cannot be resumed, so the rest of this run is not traced")

@@ -9,10 +9,11 @@ from __future__ import annotations
 import logging
 import socket
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from pushreduce.communication.interface.agreement import AgreedError, agree, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.communication.runtime.comparison import Facts, Rule, find_differences
 from pushreduce.settings.error_text import explain_missing_extras, in_one_line, without_breaks
 from pushreduce.workloads.interface import Workload
 
@@ -27,13 +28,10 @@ def open_same_data(
     """Returns this rank's result of `build()`. Rank 0 logs the warnings about the data. It is collective.
 
     Raises:
-        AgreedError: on all ranks, if a rank cannot open the data, has other data than rank 0, or would leave out a
+        AgreedError: on all ranks, if a rank cannot open the data, has other data than another, or would leave out a
             part of it without `allows_unused`.
     """
     hosts = communicator.allgather(socket.gethostname())
-
-    def place(rank: int) -> str:
-        return f"rank {rank} on {hosts[rank]}"
 
     def build_and_describe() -> tuple[Workload, dict[str, int | str]]:
         try:
@@ -45,17 +43,13 @@ def open_same_data(
         except (ValueError, OSError) as error:
             if communicator.rank == 0 and len(set(hosts)) == 1:
                 raise
-            raise ValueError(f"{place(communicator.rank)}: {in_one_line(error)}") from error
+            raise ValueError(
+                f"rank {communicator.rank} on {hosts[communicator.rank]}: {in_one_line(error)}"
+            ) from error
 
     workload, own = build_on_all(communicator, build_and_describe)
-    descriptions = communicator.allgather(own)
-    for rank, description in enumerate(descriptions):
-        for subject, expected in descriptions[0].items():
-            if (found := description.get(subject)) != expected:
-                raise AgreedError(
-                    f"the ranks have different data: the {subject} is {expected} for {place(0)} but {found} for "
-                    f"{place(rank)}; {_REMEDY}"
-                )
+    table = communicator.allgather({f"the {subject}": str(value) for subject, value in own.items()})
+    _refuse_differences(table, hosts, Rule("*", _REMEDY))
     if len(set(hosts)) > 1:
         _compare_samples(communicator, workload, hosts)
     warnings = communicator.allgather([*workload.unused_data, *workload.data_warnings])
@@ -73,9 +67,11 @@ def _compare_samples(communicator: Communicator, workload: Workload, hosts: list
     totals = Counter[str]()
     for host, checksum in zip(hosts, checksums, strict=True):
         totals[host] += checksum
-    for host, total in totals.items():
-        if total != totals[hosts[0]]:
-            raise AgreedError(
-                f"the ranks have different data: some {workload.sample_noun} differ between {hosts[0]} and {host}; "
-                f"{_REMEDY}"
-            )
+    name = f"the checksum of all {workload.sample_noun}"
+    table = [{name: str(totals[host])} for host in hosts]
+    _refuse_differences(table, hosts, Rule("*", _REMEDY, shows_values=False))
+
+
+def _refuse_differences(table: Sequence[Facts], hosts: list[str], rule: Rule) -> None:
+    if found := find_differences(table, hosts, [rule]):
+        raise AgreedError(f"the ranks have different data, because {found[0].text}")

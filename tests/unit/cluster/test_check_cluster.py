@@ -127,7 +127,7 @@ def test_ranks_differ_exactly_where_their_facts_do(versions: list[str], code: li
     size = min(len(versions), len(code))
     facts = [{"versions": {"torch": versions[rank]}, "code": {"a.py": code[rank]}} for rank in range(size)]
     hosts = [f"node{rank // 2}" for rank in range(size)]
-    found = {each.kind: each for each in consistency.differences(facts, hosts)}
+    found = {each.kind: each for each in consistency.mismatches(facts, hosts)}
     assert set(found) == {
         kind for kind, values in (("versions", versions), ("code", code)) if len(set(values[:size])) > 1
     }
@@ -141,19 +141,17 @@ def test_ranks_differ_exactly_where_their_facts_do(versions: list[str], code: li
 
 def test_hosts_are_named_and_few_of_many() -> None:
     facts = [{"settings": {"--seed": str(rank // 2)}} for rank in range(20)]
-    (several,) = consistency.differences(facts, [f"node{rank // 2}" for rank in range(20)])
+    (several,) = consistency.mismatches(facts, [f"node{rank // 2}" for rank in range(20)])
     assert several.text.startswith(
-        "--seed is 1 on node1, 2 on node2, 3 on node3 and 6 more, but 0 elsewhere: give all"
+        "--seed is 0 on node0 but 1 on node1, 2 on node2, 3 on node3 and 6 more: give all"
     )
-    (within,) = consistency.differences(facts[1:3], ["node0", "node0"])
-    assert within.text.startswith("--seed is 1 on rank 1 of node0, but 0 elsewhere")
+    (within,) = consistency.mismatches(facts[1:3], ["node0", "node0"])
+    assert within.text.startswith("--seed is 0 on rank 0 of node0 but 1 on rank 1 of node0")
 
 
 def test_a_file_that_only_some_have_is_no_difference() -> None:
     assert (
-        consistency.differences(
-            [{"code": {"a.py": "1", "left.py": "2"}}, {"code": {"a.py": "1"}}], ["a", "b"]
-        )
+        consistency.mismatches([{"code": {"a.py": "1", "left.py": "2"}}, {"code": {"a.py": "1"}}], ["a", "b"])
         == []
     )
 

@@ -159,7 +159,7 @@ def test_a_host_behind_a_mapped_port_learns_its_entry_and_nothing_is_readable(st
     ("odd", "message"),
     [
         ({"secret": "another secret for tests"}, "has another secret"),
-        ({"job": {"the setting": "\x1b[2J"}}, "trains something else: the setting is"),
+        ({"job": {"the setting": "\x1b[2J"}}, "trains something else, because the setting is"),
     ],
 )
 def test_the_odd_one_out_gives_up_and_never_the_others(start, odd, message):

@@ -28,7 +28,7 @@ FILES = {
 
 
 def difference(first, second):
-    return job_facts.difference(first, second, ["a", "b"])
+    return job_facts.difference([first, second], ["a", "b"])
 
 
 def code_of_host(folder, changes):

@@ -24,7 +24,7 @@ def of_command(text):
 
 
 def subject_between(first, second):
-    return job_facts.difference(first, second, ["a", "b"]).partition(" differs")[0]
+    return job_facts.difference([first, second], ["a", "b"]).partition(" differs")[0]
 
 
 @pytest.mark.parametrize(

@@ -101,7 +101,7 @@ def swap_references(directory: Path) -> None:
         (
             "imagefolder",
             lambda b: rename_class(b, remove=True),
-            "classes is 2 for rank 0 on a but 1 for rank 1 on b",
+            "classes is 2 on a but 1 on b",
         ),
         ("imagefolder", rename_class, "checksum of the class names"),
         ("imagefolder", lambda b: (b / "train/cat/1.png").unlink(), "number of training images is 6"),
@@ -141,7 +141,7 @@ def test_hosts_with_unequal_ranks_compare_every_image(
 
     results_of(3, open_data)
     Image.new("L", (8, 8 if max_bytes else 9), 255).save(tmp_path / "b/train/cat/more100.bmp")
-    assert "some images differ between a and b" in str(error_of(3, open_data))
+    assert "all images differs between a and b" in str(error_of(3, open_data))
 
 
 def test_hosts_look_at_only_a_sample_of_a_huge_image_folder(tmp_path: Path, monkeypatch) -> None:
@@ -188,4 +188,4 @@ def test_all_samples_of_a_small_own_data_set_are_compared(tmp_path: Path, monkey
         return lambda ranks: open_same_data(ranks, lambda: workloads[ranks.rank])
 
     results_of(2, opening("a", "b"))
-    assert "differ between rank0 and rank1" in str(error_of(2, opening("a", "bb")))
+    assert "differs between rank0 and rank1" in str(error_of(2, opening("a", "bb")))

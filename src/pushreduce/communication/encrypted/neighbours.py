@@ -33,6 +33,7 @@ from pushreduce.communication.encrypted.messages import (
 from pushreduce.communication.encrypted.streams import Endpoint, OtherProtocolError, OtherSecretError, Stream
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.peer_messages import BadMessageError, decode, encode
+from pushreduce.communication.runtime.comparison import Rule, find_differences, is_unequal_on_both
 
 MAX_WAITING_BYTES = 8 << 30
 _LANES: tuple[Lane, ...] = get_args(Lane)
@@ -59,6 +60,8 @@ _MIN_PATIENCE_SECONDS = 5.0
 A host sends no heartbeat while its script holds the GIL, as it does to parse a large file.
 """
 _FAILURES = ConnectionError, asyncio.TimeoutError, BadMessageError
+_SAME_JOB = Rule("*", "start all hosts with the same command and data", is_unequal_on_both)
+"""Only values that both hosts have are compared, because a newer torch may give an optimizer further ones."""
 
 
 class Difference(NamedTuple):
@@ -298,21 +301,14 @@ class Neighbours:
                 link.has_ended.set()
 
     def _admits(self, peer: Hello, address: Address, *, is_caller: bool = False) -> bool:
-        """Returns whether `peer` may become a neighbour, and records how its job differs from this host's.
-
-        Only values that both hosts have are compared, because a newer torch may give an optimizer further ones.
-        """
-        own = self.own.job
-        subject = next((name for name, value in own.items() if peer.job.get(name, value) != value), None)
-        if subject is not None and (peer.is_running or not is_caller):
-            text = (
-                f"trains something else: {subject} is {ascii(peer.job[subject][:200])[1:-1]} there and "
-                f"{own[subject]} here. Start all hosts with the same command and data"
-            )
+        """Returns whether `peer` may become a neighbour, and records how its job differs from this host's."""
+        found = find_differences([peer.job, self.own.job], ["that host", "this one"], [_SAME_JOB])
+        if found and (peer.is_running or not is_caller):
+            text = f"trains something else, because {found[0].text}"
             self.differences[address] = Difference(peer.label, text, time.monotonic(), peer.is_running)
         elif not is_caller:
             self.differences.pop(address, None)
-        return subject is None and peer.name not in (self.own.name, *self.excluded)
+        return not found and peer.name not in (self.own.name, *self.excluded)
 
     # -- links -----------------------------------------------------------------------------------------------------
 

@@ -14,20 +14,26 @@ import os
 import socket
 import sys
 import time
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain
 from pathlib import Path
 from statistics import median_low
 from typing import Any
 
 from pushreduce.communication.runtime import host_facts
+from pushreduce.communication.runtime.comparison import (
+    MAX_LISTED,
+    Facts,
+    Rule,
+    find_differences,
+    is_unequal_on_both,
+    places_of,
+)
 from pushreduce.communication.runtime.health import outage, shutdown
 from pushreduce.communication.runtime.launch import StartupError, num_cores
 
-Facts = Mapping[str, Mapping[str, str]]
-"""The facts about a rank or host, as kind -> name -> value. The kinds are the keys of `_REMEDIES`."""
+FactsByKind = Mapping[str, Facts]
+"""The facts about a rank or host. The kinds are the keys of `_REMEDIES`."""
 
 MAX_CLOCK_DIFFERENCE_SECONDS = 60.0
 """The tolerance between the ranks' clocks. It is far above the time that an overloaded host needs to read its clock."""
@@ -46,12 +52,11 @@ _VARIABLES = tuple(
     "HOROVOD_HIERARCHICAL_ALLREDUCE HOROVOD_HIERARCHICAL_ALLGATHER HOROVOD_DYNAMIC_PROCESS_SETS".split()
 )
 """Ranks that differ in these variables would assemble their messages differently."""
-_MAX_LISTED = 3
 
 
 @dataclass(frozen=True)
-class Difference:
-    """A difference between ranks in one kind of facts."""
+class Mismatch:
+    """All differences between ranks in one kind of facts."""
 
     kind: str
     text: str
@@ -60,7 +65,7 @@ class Difference:
     """The ranks that differ from the majority."""
 
 
-def own_facts(settings: Mapping[str, str], *, with_mpi: bool = True) -> Facts:
+def own_facts(settings: Mapping[str, str], *, with_mpi: bool = True) -> FactsByKind:
     """Returns the facts about this rank.
 
     Args:
@@ -80,16 +85,15 @@ def own_facts(settings: Mapping[str, str], *, with_mpi: bool = True) -> Facts:
     }
 
 
-def fingerprint(facts: Facts) -> str:
+def fingerprint(facts: FactsByKind) -> str:
     """Returns a short hash of `facts`."""
     return host_facts.digest(json.dumps(facts, sort_keys=True).encode())
 
 
-def differences(facts: Sequence[Facts], hosts: Sequence[str]) -> list[Difference]:
-    """Returns one `Difference` for each kind of facts in which the ranks differ.
+def mismatches(facts: Sequence[FactsByKind], hosts: Sequence[str]) -> list[Mismatch]:
+    """Returns one `Mismatch` for each kind of facts in which the ranks differ.
 
-    Names that some ranks lack are not compared, for example a stray file, or the scripts of a job that runs two
-    programs.
+    A rank may lack a name, for example that of a stray file, or of the other script in a job that runs two programs.
 
     Args:
         facts: the facts of each rank.
@@ -97,30 +101,15 @@ def differences(facts: Sequence[Facts], hosts: Sequence[str]) -> list[Difference
     """
     found = []
     for kind, remedy in _REMEDIES.items():
-        per_rank = [of_rank.get(kind, {}) for of_rank in facts]
-        texts = []
-        outliers = set()
-        for name in per_rank[0]:
-            values = [of_rank.get(name) for of_rank in per_rank]
-            if None in values or len(set(values)) == 1:
-                continue
-            typical, _ = Counter(values).most_common(1)[0]
-            others: dict[str | None, list[int]] = {}
-            for rank, value in enumerate(values):
-                if value != typical:
-                    others.setdefault(value, []).append(rank)
-                    outliers.add(rank)
-            if kind == "code":
-                texts.append(f"{name} differs on {_describe_ranks(list(chain(*others.values())), hosts)}")
-            else:
-                details = [f"{value} on {_describe_ranks(ranks, hosts)}" for value, ranks in others.items()]
-                texts.append(f"{name} is {_join_first(details)}, but {typical} elsewhere")
-        if texts:
-            found.append(Difference(kind, f"{_join_first(texts, '; ')}: {remedy}", frozenset(outliers)))
+        rule = Rule("*", remedy, is_unequal_on_both, shows_values=kind != "code")
+        if differences := find_differences([of_rank.get(kind, {}) for of_rank in facts], hosts, [rule]):
+            causes = _first_of([difference.cause for difference in differences])
+            ranks = frozenset(rank for difference in differences for rank in difference.outliers)
+            found.append(Mismatch(kind, f"{causes}: {remedy}", ranks))
     return found
 
 
-def wrong_clock(seconds: Sequence[float], hosts: Sequence[str], most_seconds: float) -> Difference | None:
+def wrong_clock(seconds: Sequence[float], hosts: Sequence[str], most_seconds: float) -> Mismatch | None:
     """Reports the ranks whose clocks are more than `most_seconds` from the median, or returns None.
 
     Args:
@@ -135,28 +124,17 @@ def wrong_clock(seconds: Sequence[float], hosts: Sequence[str], most_seconds: fl
     if not wrong:
         return None
     details = [
-        f"the clock of {_describe_ranks([rank], hosts)} is {abs(ahead):.0f} s {'ahead' if ahead > 0 else 'behind'}"
+        f"the clock of {places_of([rank], hosts)[0]} is {abs(ahead):.0f} s {'ahead' if ahead > 0 else 'behind'}"
         for rank, ahead in wrong.items()
     ]
-    return Difference(
-        "clock", f"{_join_first(details)}: synchronise it with NTP (chronyc makestep)", frozenset(wrong)
+    return Mismatch(
+        "clock", f"{_first_of(details)}: synchronise it with NTP (chronyc makestep)", frozenset(wrong)
     )
 
 
-def _describe_ranks(ranks: Sequence[int], hosts: Sequence[str]) -> str:
-    """Describes `ranks` by their host names, or one by one if they are only some of the ranks of a host."""
-    selected = Counter(hosts[rank] for rank in ranks)
-    all_ranks = Counter(hosts)
-    places = [
-        hosts[rank] if selected[hosts[rank]] == all_ranks[hosts[rank]] else f"rank {rank} of {hosts[rank]}"
-        for rank in ranks
-    ]
-    return _join_first(list(dict.fromkeys(places)))
-
-
-def _join_first(texts: Sequence[str], separator: str = ", ") -> str:
-    more = len(texts) - _MAX_LISTED
-    return separator.join(texts[:_MAX_LISTED]) + (f" and {more} more" if more > 0 else "")
+def _first_of(clauses: Sequence[str]) -> str:
+    num_more = len(clauses) - MAX_LISTED
+    return "; ".join(clauses[:MAX_LISTED]) + (f" and {num_more} more" if num_more > 0 else "")
 
 
 def raise_first_problem(world: Any, problem: str) -> None:
@@ -182,7 +160,7 @@ def check_consistency(world: Any, settings: Mapping[str, str], *, with_mpi: bool
     if len(set(fingerprints)) == 1 and not clocks_differ:
         return
     hosts, facts = zip(*world.allgather((socket.gethostname(), own)), strict=True)
-    found = differences(facts, hosts)
+    found = mismatches(facts, hosts)
     if of_clocks := wrong_clock(clocks, hosts, MAX_CLOCK_DIFFERENCE_SECONDS):
         found.append(of_clocks)
     if found:

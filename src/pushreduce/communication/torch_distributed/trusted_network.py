@@ -15,6 +15,7 @@ import torch.distributed as dist
 
 from pushreduce.communication.interface.agent_messages import RendezvousInfo
 from pushreduce.communication.runtime.agent import client
+from pushreduce.communication.runtime.comparison import Rule, find_differences
 from pushreduce.communication.runtime.devices import nccl
 from pushreduce.communication.runtime.devices.host_memory import serve_store
 from pushreduce.communication.runtime.launch import StartupError
@@ -67,13 +68,10 @@ def connect(through_agents: Ranks, rendezvous: RendezvousInfo) -> Ranks:
 
 def _refuse_mixed_versions(ranks: Ranks, hosts: Sequence[str]) -> None:
     """Raises StartupError if the hosts' releases of torch differ, whose groups and DDP might wait for each other."""
-    releases = ranks.allgather(".".join(torch.__version__.split(".")[:2]))
-    for host, release in zip(hosts, releases, strict=True):
-        if release != releases[0]:
-            raise StartupError(
-                f"torch is {releases[0]} on {hosts[0]} but {release} on {host}: install the same on all hosts, or "
-                "remove --trusted-network"
-            )
+    table = ranks.allgather({"torch": ".".join(torch.__version__.split(".")[:2])})
+    rule = Rule("torch", "install the same on all hosts, or remove --trusted-network")
+    if found := find_differences(table, hosts, [rule]):
+        raise StartupError(found[0].text)
 
 
 def _choose_addresses(ranks: Ranks, neighbour_ip: str) -> list[str]:

@@ -227,7 +227,7 @@ def election(group: WorkerGroup, known: Collection[HostStatus]) -> tuple[Elector
 
 def difference(first: HostStatus, second: HostStatus) -> str:
     """Returns a message about how the facts of two ready hosts differ, or "" if they can train together."""
-    return job_facts.difference(first.facts, second.facts, labels_of([first.member, second.member]))
+    return job_facts.difference([first.facts, second.facts], labels_of([first.member, second.member]))
 
 
 def finished_before(statuses: Collection[HostStatus]) -> str:

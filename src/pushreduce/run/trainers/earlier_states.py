@@ -15,15 +15,20 @@ from pathlib import Path
 
 from pushreduce.communication.interface.agent_messages import RankEnvironment
 from pushreduce.communication.runtime.agent import client
+from pushreduce.communication.runtime.comparison import Facts, is_unequal, is_unequal_on_both
 from pushreduce.communication.runtime.host_facts import digest
 from pushreduce.communication.runtime.job import job_facts
-from pushreduce.communication.runtime.job.job_facts import Facts
 from pushreduce.run.trainers import state_file
 from pushreduce.run.trainers.state_file import Origin
 from pushreduce.settings.error_text import listed_up_to
 
 _MAX_LISTED = 3
 """The largest number of changed facts that a message names."""
+_CODE = (job_facts.MODULE, job_facts.MODEL_CODE)
+_MAY_BE_MISSING = (job_facts.MODULE, job_facts.MODEL_SETTING)
+"""The prefixes of the facts whose presence depends on the installed libraries."""
+_ONLY_FOR_HOSTS = (job_facts.HYPERPARAMETER, job_facts.MODULE_CODE, job_facts.FILE, job_facts.OPTION)
+"""The prefixes of the facts that do not decide whether a state is used."""
 
 
 class EarlierStates:
@@ -83,7 +88,7 @@ class EarlierStates:
                     changed = "the script, its arguments, its model or its data"
                 elif saved is not None and (saved.command_id, saved.call) == (origin.command_id, origin.call):
                     # The command's facts choose the folder, so they can explain only a state in another one.
-                    command_changes = job_facts.differing_subjects(saved.command_facts, origin.command_facts)
+                    command_changes = _changed_facts(saved.command_facts, origin.command_facts)
                     subjects = [] if path.parent == self._folder else command_changes
                     changed = _in_words(subjects + _changes(path, origin))
                 else:
@@ -100,7 +105,24 @@ def of_process() -> EarlierStates:
 def _changes(path: Path, origin: Origin) -> list[str]:
     """Returns the names of the facts in which a saved state differs from this job, or [] if it recorded no facts."""
     saved = state_file.origin_of(path)
-    return [] if saved is None else job_facts.differing_subjects(saved.facts, origin.facts)
+    return [] if saved is None else _changed_facts(saved.facts, origin.facts)
+
+
+def _changed_facts(saved: Facts, now: Facts) -> list[str]:
+    """Returns the names of the facts that have changed. Those of code come first, because it may cause the rest."""
+
+    def has_changed(name: str) -> bool:
+        differs = is_unequal_on_both if name.startswith(_MAY_BE_MISSING) else is_unequal
+        return not name.startswith(_ONLY_FOR_HOSTS) and differs(name, saved, now)
+
+    def order(name: str) -> tuple[bool, bool]:
+        is_code = name == job_facts.SCRIPT or name.startswith(_CODE)
+        return (
+            not is_code,
+            name == job_facts.MODEL,
+        )  # The digest of the whole model says less than any setting.
+
+    return sorted(filter(has_changed, {**saved, **now}), key=order)
 
 
 def _in_words(subjects: list[str]) -> str:

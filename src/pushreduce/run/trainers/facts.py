@@ -8,7 +8,7 @@ attributes, such as a dropout rate.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Mapping, Sized
+from collections.abc import Callable, Mapping, Sequence, Sized
 from functools import partial
 from multiprocessing.context import BaseContext
 from typing import TYPE_CHECKING, Any
@@ -28,6 +28,7 @@ from pushreduce.algorithms.worker.membership.description import (
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import client
+from pushreduce.communication.runtime.comparison import Facts
 from pushreduce.communication.runtime.host_facts import digest, release
 from pushreduce.communication.runtime.job import job_facts, own_code
 from pushreduce.communication.runtime.launch import has_agent
@@ -75,7 +76,7 @@ def of_model(model: nn.Module) -> dict[str, str]:
     return settings | code | {job_facts.PRECISION: " and ".join(sorted(dtypes))}
 
 
-def compare(own: job_facts.Facts, ranks: Communicator, call: str) -> None:
+def compare(own: Facts, ranks: Communicator, call: str) -> None:
     """Raises UsageError on all ranks if the facts of two differ. It is collective.
 
     A model's setting or a module of the script is ignored if only one of the two ranks has it.
@@ -86,14 +87,8 @@ def compare(own: job_facts.Facts, ranks: Communicator, call: str) -> None:
     """
     allowance = {job_facts.ALLOW: str(job_facts.are_differences_allowed())}
     by_rank = coordinator_of(ranks).all_gather_object(call, {**own, **allowance})
-    # Of all ranks with identical facts, only the first needs to be compared.
-    first_ranks: dict[tuple[object, ...], int] = {}
-    for rank, facts in enumerate(by_rank):
-        first_ranks.setdefault(tuple(facts.items()), rank)
-    for first, second in itertools.combinations(first_ranks.values(), 2):
-        labels = _labels_of((first, second), ranks)
-        if error_message := job_facts.difference(by_rank[first], by_rank[second], labels):
-            raise UsageError(error_message)
+    if error_message := job_facts.difference(by_rank, _hosts_of(ranks)):
+        raise UsageError(error_message)
 
 
 def compare_code_and_model(model: object, ranks: Communicator) -> None:
@@ -107,15 +102,13 @@ def compare_code_and_model(model: object, ranks: Communicator) -> None:
     compare(own_code.facts() | model_facts, ranks, "DistributedOptimizer()")
 
 
-def _labels_of(pair: tuple[int, ...], ranks: Communicator) -> list[str]:
-    """Returns the names of two ranks' hosts, or the ranks' numbers if those names do not tell them apart."""
+def _hosts_of(ranks: Communicator) -> Sequence[str]:
+    """Returns the name of each rank's host, or the ranks' numbers if those names are unknown."""
     # Only `pushreduce run` knows the hosts' names. Its `rendezvous.hosts` has one for each rank of the job.
     rendezvous = client().rendezvous if has_agent() else None
     if rendezvous is not None and len(rendezvous.hosts) == ranks.size:  # `ranks` has the whole job.
-        hosts = [rendezvous.hosts[rank] for rank in pair]
-        if hosts[0] != hosts[1]:
-            return hosts
-    return [f"rank {rank}" for rank in pair]
+        return rendezvous.hosts
+    return [f"rank {rank}" for rank in range(ranks.size)]
 
 
 def of_trainer(trainer: Trainer) -> dict[str, str]:

@@ -24,7 +24,7 @@ RANKS = range(3)
         ("hang", "NCCL did not answer within 0.2 s"),
         ("error", "no route"),
         ("sum", "NCCL gave a wrong result on rank 1"),
-        ("version", "NCCL is 2.0 on rank 0 but 2.1 on rank 1"),
+        ("version", "NCCL refuses mixed versions"),
         (
             "shared",
             "two ranks share a GPU, which NCCL refuses: start one rank per GPU, and in a script call "

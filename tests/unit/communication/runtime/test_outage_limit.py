@@ -36,5 +36,5 @@ def test_hosts_with_different_limits_are_told(monkeypatch):
     facts = [consistency.own_facts({}, with_mpi=False)]
     monkeypatch.setenv(outage.VARIABLE, "45")
     facts.append(consistency.own_facts({}, with_mpi=False))
-    (found,) = consistency.differences(facts, ["first", "second"])
-    assert found.text.startswith(f"{outage.VARIABLE} is 45 on second, but not set elsewhere")
+    (found,) = consistency.mismatches(facts, ["first", "second"])
+    assert found.text.startswith(f"{outage.VARIABLE} is not set on first but 45 on second")

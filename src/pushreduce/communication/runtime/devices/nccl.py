@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 from pushreduce import torch_private
+from pushreduce.communication.runtime.comparison import Rule, find_differences
 from pushreduce.communication.runtime.devices import nccl_conf
 from pushreduce.communication.runtime.health import shutdown
 from pushreduce.communication.runtime.launch import StartupError, has_agent, is_under_ddp
@@ -43,13 +44,12 @@ def version() -> str:
 
 def mixed_versions(versions: Sequence[str]) -> str:
     """Returns the cause and the remedy if the ranks' versions differ, as they may within one release of torch."""
-    for rank, other in enumerate(versions):
-        if other != versions[0]:
-            return (
-                f"NCCL is {versions[0] or 'missing'} on rank 0 but {other or 'missing'} on rank {rank}, and it refuses "
-                "mixed versions: install torch for the same CUDA version on all hosts"
-            )
-    return ""
+    rule = Rule(
+        "NCCL", "install torch for the same CUDA version on all hosts, because NCCL refuses mixed versions"
+    )
+    table = [{"NCCL": version or "missing"} for version in versions]
+    found = find_differences(table, [f"rank {rank}" for rank in range(len(versions))], [rule])
+    return found[0].text if found else ""
 
 
 def sizes_of_scripts_groups() -> list[int]:

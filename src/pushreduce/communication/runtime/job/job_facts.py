@@ -1,16 +1,12 @@
-"""Compares the facts of a job under `pushreduce run`, and says what the user can do about a difference.
-
-A fact is a short text, under the words that name its subject in a message.
-"""
+"""The names of the facts of a job under `pushreduce run`, and the rules by which hosts compare them."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
+from pushreduce.communication.runtime.comparison import Facts, Rule, find_differences, is_unequal_on_both
 from pushreduce.communication.runtime.job import fingerprints
-
-Facts = Mapping[str, str]
 
 PUSHREDUCE = "the code of pushreduce"
 SCRIPT = "the script"
@@ -43,109 +39,103 @@ ALLOW_VARIABLE = "PUSHREDUCE_ALLOW_DIFFERENCES"
 """The variable through which that option reaches every process of the job."""
 OR_ALLOW = f"If the difference is meant, add {ALLOW} to the options of pushreduce run"
 
-_FOR_DATA = "copy the same data and tokenizer to all hosts, and give any random split a seed"
-_FOR_PRECISION = (
-    "give all hosts one precision. If a GPU lacks bfloat16, as a T4 does, use float16 on all hosts"
-)
-_REMEDIES = {
-    PUSHREDUCE: "install the same version of pushreduce on all hosts",
-    TRL: "install one version of it on all hosts",
-    MODEL: "copy the same pretrained weights to all hosts, and give the layers the same sizes and freeze the same ones",
-    TRAINING_SET: _FOR_DATA,
-    EVALUATION_SET: _FOR_DATA,
-    PRECISION: _FOR_PRECISION,
-    "fp16": _FOR_PRECISION,
-    "precision": _FOR_PRECISION,
-}
-
 
 def are_differences_allowed() -> bool:
     """Returns whether the user has given `ALLOW` to this process's job."""
     return ALLOW_VARIABLE in os.environ
 
 
-def differing_subjects(first: Facts, second: Facts) -> list[str]:
-    """Returns the subjects that differ, apart from fingerprints and `hparams`.
+def difference(table: Sequence[Facts], hosts: Sequence[str]) -> str:
+    """Returns a line with the first difference and its remedy, or "" if the hosts can train together.
 
-    A script and its modules come first, because they may cause the rest. A module or a setting of the model counts only
-    if both sides have it, since that depends on their libraries.
+    See `find_differences` for the arguments.
     """
-    subjects = [
-        subject
-        for subject in {**first, **second}
-        if first.get(subject) != second.get(subject)
-        and not subject.startswith((HYPERPARAMETER, MODULE_CODE, FILE, OPTION))
-        and ((subject in first and subject in second) or not subject.startswith((MODULE, MODEL_SETTING)))
-    ]
-    # The digest of the whole model says less than any setting.
-    return sorted(
-        subjects, key=lambda subject: (subject != PUSHREDUCE, not _is_code(subject), subject == MODEL)
-    )
-
-
-def difference(first: Facts, second: Facts, labels: Sequence[str]) -> str:
-    """Returns a line with the first difference between two hosts and its remedy, or "" if they can train together."""
-    binding = [
-        subject for subject in differing_subjects(first, second) if _is_binding(subject, first, second)
-    ]
-    if binding:
-        subject = binding[0]
-        if _is_code(subject):
-            return (
-                f"{subject} differs between {labels[0]} and {labels[1]}: copy one version of its file to all hosts, "
-                "and pass anything that must differ, such as a path, as an option"
-            )
-        values = [facts.get(subject, "unknown") for facts in (first, second)]
-        return f"{subject} is {values[0]} on {labels[0]} but {values[1]} on {labels[1]}: {_remedy(subject)}"
-    if first.get(ALLOW) == str(True):
-        return ""
-    for subject in {**first, **second}:
-        if _differs_beyond_host(subject, first, second):
-            is_file = subject.startswith((MODULE_CODE, FILE))
-            remedy = "copy one version to all hosts" if is_file else "give it the same value on all hosts"
-            return f"{subject} differs between {labels[0]} and {labels[1]}: {remedy}. {OR_ALLOW}"
+    is_allowed = all(facts.get(ALLOW) == str(True) for facts in table)
+    for found in find_differences(table, hosts, _RULES):
+        if not (is_allowed and found.rule.order == _ALLOWABLE):
+            return found.text
     return ""
 
 
-def _is_binding(subject: str, first: Facts, second: Facts) -> bool:
-    """Returns whether a difference in this subject keeps two hosts from training together, even with `ALLOW`."""
-    if subject.startswith(MODEL_CODE):
-        # Ranks may take different layers from equal files, such as their own experts.
-        module = MODULE + subject.removeprefix(MODEL_CODE)
-        return module not in first or first[module] != second.get(module)
-    return not subject.startswith(MODULE)
+def _never_differs(name: str, first: Facts, second: Facts) -> bool:
+    return False
 
 
-def _differs_beyond_host(subject: str, first: Facts, second: Facts) -> bool:
-    """Returns whether a fingerprint or a hyperparameter differs in more than what describes the hosts."""
-    if subject.startswith(OPTION):  # One host may give a path for which the other has a default.
-        absent = fingerprints.of_values([])
-        return not fingerprints.match(first.get(subject, absent), second.get(subject, absent))
-    if subject not in first or subject not in second:
-        return False
-    if subject.startswith(MODULE_CODE):
-        # Two versions of Python may give one text different fingerprints.
-        text = MODULE + subject.removeprefix(MODULE_CODE)
-        return first[text] != second[text] and not fingerprints.match(first[subject], second[subject])
-    if subject.startswith(FILE):
-        return not fingerprints.match(first[subject], second[subject])
-    return (
-        subject.startswith(HYPERPARAMETER)
-        and first[subject] != second[subject]
-        and not all(fingerprints.describes_host(subject, facts[subject]) for facts in (first, second))
+def _model_code_differs(name: str, first: Facts, second: Facts) -> bool:
+    # Ranks may take different layers from equal files, such as their own experts.
+    module = MODULE + name.removeprefix(MODEL_CODE)
+    has_equal_files = module in first and first[module] == second.get(module)
+    return is_unequal_on_both(name, first, second) and not has_equal_files
+
+
+def _module_code_differs(name: str, first: Facts, second: Facts) -> bool:
+    # Two versions of Python may give one text different fingerprints.
+    module = MODULE + name.removeprefix(MODULE_CODE)
+    return is_unequal_on_both(module, first, second) and _fingerprint_differs(name, first, second)
+
+
+def _fingerprint_differs(name: str, first: Facts, second: Facts) -> bool:
+    return is_unequal_on_both(name, first, second) and not fingerprints.match(first[name], second[name])
+
+
+def _option_differs(name: str, first: Facts, second: Facts) -> bool:
+    # One host may give a path for which the other has a default.
+    absent = fingerprints.of_values([])
+    return not fingerprints.match(first.get(name, absent), second.get(name, absent))
+
+
+def _hyperparameter_differs(name: str, first: Facts, second: Facts) -> bool:
+    return is_unequal_on_both(name, first, second) and not all(
+        fingerprints.describes_host(name, facts[name]) for facts in (first, second)
     )
 
 
-def _is_code(subject: str) -> bool:
-    return subject == SCRIPT or subject.startswith((MODULE, MODEL_CODE))
+_FOR_CODE = (
+    "copy one version of its file to all hosts, and pass anything that must differ, such as a path, "
+    "as an option"
+)
+_FOR_DATA = "copy the same data and tokenizer to all hosts, and give any random split a seed"
+_FOR_FILE = f"copy one version to all hosts. {OR_ALLOW}"
+_FOR_MODEL = (
+    "copy the same pretrained weights to all hosts, and give the layers the same sizes and freeze the "
+    "same ones"
+)
+_FOR_OPTION = f"give it the same value on all hosts. {OR_ALLOW}"
+_FOR_OWN_OPTION = "give this option the same value on all hosts"
+_FOR_PRECISION = (
+    "give all hosts one precision. If a GPU lacks bfloat16, as a T4 does, use float16 on all hosts"
+)
+_FOR_VALUE = (
+    "set it to one value on all hosts, whether it comes from an option, a file, a variable or the hardware"
+)
+_FOR_SETTING = (
+    f"{_FOR_VALUE}. An attribute that does not affect training may differ if its name starts with "
+    "an underscore"
+)
+_ALLOWABLE = 2
+"""The order of the differences that `ALLOW` lets pass, which are reported last."""
 
-
-def _remedy(subject: str) -> str:
-    if subject in _REMEDIES:
-        return _REMEDIES[subject]
-    if subject.startswith("--") or subject == SEED:
-        return "give this option the same value on all hosts"
-    remedy = "set it to one value on all hosts, whether it comes from an option, a file, a variable or the hardware"
-    if subject.startswith(MODEL_SETTING):
-        return f"{remedy}. An attribute that does not affect training may differ if its name starts with an underscore"
-    return remedy
+_RULES = (
+    Rule(PUSHREDUCE, "install the same version of pushreduce on all hosts", order=-2),
+    Rule(SCRIPT, _FOR_CODE, shows_values=False, order=-1),
+    Rule(f"{MODEL_CODE}*", _FOR_CODE, _model_code_differs, shows_values=False, order=-1),
+    # A module's text may hold a host's paths. It only helps to judge the facts about its code.
+    Rule(f"{MODULE}*", _FOR_FILE, _never_differs),
+    Rule(f"{MODULE_CODE}*", _FOR_FILE, _module_code_differs, shows_values=False, order=_ALLOWABLE),
+    Rule(f"{FILE}*", _FOR_FILE, _fingerprint_differs, shows_values=False, order=_ALLOWABLE),
+    Rule(f"{OPTION}*", _FOR_OPTION, _option_differs, shows_values=False, order=_ALLOWABLE),
+    Rule(f"{HYPERPARAMETER}*", _FOR_OPTION, _hyperparameter_differs, shows_values=False, order=_ALLOWABLE),
+    Rule(PRECISION, _FOR_PRECISION, is_unequal_on_both),
+    # Which settings a model has depends on a host's libraries.
+    Rule(f"{MODEL_SETTING}*", _FOR_SETTING, is_unequal_on_both),
+    # The digest of the whole model says less than any setting.
+    Rule(MODEL, _FOR_MODEL, order=1),
+    Rule(TRAINING_SET, _FOR_DATA),
+    Rule(EVALUATION_SET, _FOR_DATA),
+    Rule(TRL, "install one version of it on all hosts"),
+    Rule("fp16", _FOR_PRECISION),
+    Rule("precision", _FOR_PRECISION),
+    Rule(SEED, _FOR_OWN_OPTION),
+    Rule("--*", _FOR_OWN_OPTION),
+    Rule("*", _FOR_VALUE),
+)

@@ -94,15 +94,15 @@ def about_hosts(answers: Sequence[Answer]) -> list[Problem]:
         if first != name:
             text = f"{name} is the same machine as {first}: name it once, with all its slots"
             problems.append(Problem("ssh", frozenset([index]), text))
-    differences = consistency.differences(
+    mismatches = consistency.mismatches(
         [{kind: host_facts[kind] for kind in ("versions", "code")} for host_facts in facts], names
     )
     ahead = [answers[index].seconds_ahead for index in there]
     if wrong_clock := consistency.wrong_clock(ahead, names, _MAX_CLOCK_DIFFERENCE_SECONDS):
-        differences.append(wrong_clock)
-    for difference in differences:
+        mismatches.append(wrong_clock)
+    for mismatch in mismatches:
         problems.append(
-            Problem(difference.kind, frozenset(there[rank] for rank in difference.ranks), difference.text)
+            Problem(mismatch.kind, frozenset(there[rank] for rank in mismatch.ranks), mismatch.text)
         )
     usual_gpus, _ = Counter(len(host_facts["gpus"]) for host_facts in facts).most_common(1)[0]
     for index, name, host_facts in zip(there, names, facts, strict=True):
