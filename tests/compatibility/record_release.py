@@ -61,7 +61,7 @@ LINKS = {"slow": 1e4, "medium": 4e4, "fast": 1e5}
 DIVIDED_AUTO = "--algorithm auto --global-batch-size 8"
 MORE_RUNS = {
     "lasgd": "--num-workers 2 -- --algorithm lasgd --trace --dtype float64",
-    "sgp": "--num-workers 2 -- --algorithm sgp --wire-dtype bfloat16",
+    "sgp": "--num-workers 2 -- --algorithm sgp --compression bfloat16",
     "auto": "--num-workers 2 --cluster slow.yaml -- --algorithm auto",
     **{f"auto-{link}": f"--num-workers 2 --cluster {link}.yaml -- {DIVIDED_AUTO}" for link in LINKS},
     "allreduce-2bit": "--num-workers 2 -- --algorithm allreduce --compression 2bit:hadamard",
@@ -81,7 +81,7 @@ LORA = (
 )
 RUNS_WITH_OUTPUT_KEYS = ("lasgd", "sgp")
 MORE_OPTIMIZERS = {
-    "allreduce-rounded": {"algorithm": "allreduce", "wire_dtype": "bfloat16"},
+    "allreduce-rounded": {"algorithm": "allreduce", "compression": "bfloat16"},
     "lasgd-elastic": {"algorithm": "lasgd", "elastic_beta": 0.5},
     "localsgd-slowmo": {"algorithm": "localsgd", "local_steps": 2, "outer": "slowmo"},
     "pipesgd-low-rank": {"algorithm": "pipesgd", "compression_rank": 1},

@@ -13,11 +13,17 @@ RELEASE_NAMES = ["fa42fe1", "0a30a58", "a5a8bcc", "6c0e95e", "7f06147", "3aec090
 """The oldest comes first."""
 PROMISED = RELEASE_NAMES[RELEASE_NAMES.index("b3ebb43") :]
 """The releases whose manuals must stay true. Of the others, only the stored data must open."""
+WITHDRAWN_FLAG = "--wire-dtype"
+"""The one exception to the promise, with its keyword `wire_dtype`. It was a second spelling of --compression."""
 
 
 def interface_of(release: str) -> dict[str, Any]:
-    """Returns the options of the stored runs. A promised release also has its names, flags and output keys."""
-    return json.loads((RELEASES / release / "interface.json").read_text())
+    """Returns the options of the stored runs. A promised release also has its names, flags and output keys.
+
+    `WITHDRAWN_FLAG` is replaced as the changelog tells users to.
+    """
+    text = (RELEASES / release / "interface.json").read_text()
+    return json.loads(text.replace(WITHDRAWN_FLAG, "--compression").replace(" wire_dtype=,", ""))
 
 
 def unpack(archive: Path, folder: Path) -> None:

@@ -88,11 +88,26 @@ def test_a_partial_settings_file_of_format_1_is_migrated(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(
+    ("dtype", "given", "compression"),
+    [
+        ("full", None, None),
+        ("full", "2bit", "2bit"),
+        ("float16", None, "float16"),
+        ("float16", "FP16", "float16"),
+    ],
+)
+def test_a_stored_wire_dtype_becomes_the_compression(dtype, given, compression, tmp_path: Path) -> None:
+    content = {"format": 3, "wire": {"wire_dtype": dtype, "compression": given}}
+    assert settings_from(content, tmp_path).of_algorithm.compression == compression
+
+
+@pytest.mark.parametrize(
     ("content", "message"),
     [
         ({"sgp": {"wire_dtype": "full"}, "wire": {"wire_dtype": "full"}}, "remove sgp.wire_dtype"),
         ({"format": FORMAT, "sgp": {"wire_dtype": "full"}}, "unknown setting sgp.wire_dtype"),
         ({"sgp": {"wire_dtype": "full"}, "lasgd": 5}, "section lasgd must be a mapping"),
+        ({"wire": {"wire_dtype": "float16", "compression": "2bit"}}, "remove wire.wire_dtype"),
     ],
 )
 def test_a_mistake_in_an_old_settings_file_is_named(content: dict, message: str, tmp_path: Path) -> None:

@@ -17,7 +17,12 @@ from stored import RELEASE_NAMES, RELEASES, oldest_of_each
 from pushreduce.algorithms.base.algorithm import migrate_algorithm_state
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 
-KEYWORDS = {"sent_rank": "compression_rank", "matrix_rank": "compression_rank", "gradient_rest": "residual"}
+KEYWORDS = {
+    "sent_rank": "compression_rank",
+    "matrix_rank": "compression_rank",
+    "gradient_rest": "residual",
+    "wire_dtype": "compression",
+}
 """Today's names of the keywords with which some states were recorded."""
 STATES = {
     (release, name): stored

@@ -125,7 +125,7 @@ def test_all_runs_are_compared_and_drawn_without_being_changed(
 def test_settings_and_records_are_read_whole(release: str, runs_of) -> None:
     folder = runs_of(release) / "sgp"
     settings = load(folder / "settings.yaml")
-    assert (settings.of_algorithm.wire_dtype, settings.of_workload.num_synthetic_samples) == ("bfloat16", 64)
+    assert (settings.of_algorithm.compression, settings.of_workload.num_synthetic_samples) == ("bfloat16", 64)
     stored = json.loads((folder / "summary.json").read_text())
     assert stored.items() <= read_summary(folder).items()
     first, second = (read_records(folder / f"metrics.rank{rank}.jsonl") for rank in range(2))

@@ -15,7 +15,7 @@ from run_files import last_evaluation, losses, steps
 NUM_RANKS = 4
 COMMON = "--algorithm sgp --epochs 3 --evaluate-every-epochs 3 --run-dir run".split()
 RUNS = {
-    "overlap-bfloat16": ("horovodrun", "--tau 1 --wire-dtype bfloat16"),
+    "overlap-bfloat16": ("horovodrun", "--tau 1 --compression bfloat16"),
     "hybrid": ("mpirun", "--allreduce-warmup-steps 9 --graph bipartite-exponential"),
 }
 TAU = {"overlap-bfloat16": 1, "hybrid": 0}
@@ -78,9 +78,9 @@ def test_one_rank_without_a_launcher_resumes_from_the_consensus_of_four(train_on
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("wire_dtype", "words"), [("full", "rank"), ("float16", "do not fit float16")])
-def test_a_diverging_run_ends_with_one_line_that_names_the_rank(wire_dtype, words, tmp_path):
-    finished = run(2, [*COMMON, "--base-lr", "1e6", "--wire-dtype", wire_dtype], cwd=tmp_path)
+@pytest.mark.parametrize(("compression", "words"), [("full", "rank"), ("float16", "do not fit float16")])
+def test_a_diverging_run_ends_with_one_line_that_names_the_rank(compression, words, tmp_path):
+    finished = run(2, [*COMMON, "--base-lr", "1e6", "--compression", compression], cwd=tmp_path)
     assert finished.exit_code == 2, finished.output
     assert "Traceback" not in finished.output
     # Both ranks may report the error, because neither knows whether the other does.

@@ -379,10 +379,6 @@ def test_an_overflow_in_one_bucket_resets_all_residuals(compression):
         ({"compression": torch.float16}, "compression must be a string"),
         ({"compression": "4bit", "without_residual": True}, "needs a 16-bit format"),
         ({"compression": "5bit"}, "^compression is '5bit': give none, bfloat16"),
-        (
-            {"compression": "topk:0.1", "wire_dtype": "float16"},
-            '^compression="topk:0.1" and wire_dtype="float16"',
-        ),
     ],
 )
 def test_a_wrong_compression_is_explained_with_keywords(settings, message):

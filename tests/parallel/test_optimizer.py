@@ -425,7 +425,7 @@ def test_trainers_evaluate_in_inference_mode(ranks, name, settings):
         (
             "allreduce",
             {"quick": True},
-            "allreduce has no setting quick: its settings are compression, wire_dtype",
+            "allreduce has no setting quick: its settings are compression",
         ),
         ("lasgd", {"samples_per_step": 0}, "samples_per_step is 0"),
     ],

@@ -27,13 +27,13 @@ SETTINGS = {
 }
 
 
-def run(communicator: Communicator, name: str, wire_dtype: str) -> dict[str, Any]:
+def run(communicator: Communicator, name: str, compression: str) -> dict[str, Any]:
     """Takes steps along random gradients, at a random pace."""
     random = np.random.default_rng(communicator.rank)
     model = nn.Linear(NUM_WEIGHTS, 1, bias=False, dtype=torch.float64)
     nn.init.normal_(model.weight, generator=torch.Generator().manual_seed(0))
     expected = model.weight.detach().numpy().copy()
-    chosen = replace(SETTINGS[name], wire_dtype=wire_dtype)
+    chosen = replace(SETTINGS[name], compression=compression)
     algorithm = build_algorithm(name, model, torch.optim.SGD(model.parameters(), RATE), communicator, chosen)
     for _ in range(NUM_STEPS):
         gradient = random.standard_normal((1, NUM_WEIGHTS))
@@ -51,12 +51,12 @@ def run(communicator: Communicator, name: str, wire_dtype: str) -> dict[str, Any
 
 
 @pytest.mark.slow_except("*-lasgd-bfloat16", "*-localsgd-float16")
-@pytest.mark.parametrize("wire_dtype", ["bfloat16", "float16"])
+@pytest.mark.parametrize("compression", ["bfloat16", "float16"])
 @pytest.mark.parametrize("name", SETTINGS)
-def test_less_is_sent_and_nothing_is_lost(ranks, name, wire_dtype):
+def test_less_is_sent_and_nothing_is_lost(ranks, name, compression):
     if ranks.size == 1:
         pytest.skip("one rank rounds nothing")
-    results = ranks.run(lambda communicator: run(communicator, name, wire_dtype))
+    results = ranks.run(lambda communicator: run(communicator, name, compression))
     num_fragments = getattr(SETTINGS[name], "num_fragments", 1)
     for result in results:
         np.testing.assert_allclose(result["own"], results[0]["own"], atol=1e-14)
@@ -74,7 +74,7 @@ def test_a_change_that_overflows_float16_fails_and_names_the_remedy(ranks):
     def body(communicator):
         model = nn.Linear(NUM_WEIGHTS, 1, bias=False)
         optimizer = torch.optim.SGD(model.parameters(), 1.0)
-        settings = LASGDSettings(wire_dtype="float16")
+        settings = LASGDSettings(compression="float16")
         algorithm = build_algorithm("lasgd", model, optimizer, communicator, settings)
 
         def take_steps():

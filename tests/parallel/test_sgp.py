@@ -29,10 +29,10 @@ def test_the_same_number_of_synchronous_steps_needs_no_round_without_a_gradient(
 
 @pytest.mark.slow_except("*-bfloat16-True")
 @pytest.mark.parametrize(
-    ("wire_dtype", "send_ahead"),
+    ("compression", "send_ahead"),
     [("full", False), ("bfloat16", False), ("float16", False), ("bfloat16", True)],
 )
-def test_rounding_on_the_wire_loses_no_mass(ranks, wire_dtype, send_ahead):
+def test_rounding_on_the_wire_loses_no_mass(ranks, compression, send_ahead):
     """The sender keeps the rounding error of a message, so the mean does not move if there are no gradients."""
 
     def body(communicator):
@@ -41,7 +41,7 @@ def test_rounding_on_the_wire_loses_no_mass(ranks, wire_dtype, send_ahead):
             model,
             torch.optim.SGD(model.parameters(), lr=1.0),
             communicator,
-            SGPSettings(tau=1, wire_dtype=wire_dtype, send_ahead=send_ahead),
+            SGPSettings(tau=1, compression=compression, send_ahead=send_ahead),
         )
         for step in range(40):
             # After the first step, they only gossip.
@@ -57,7 +57,7 @@ def test_rounding_on_the_wire_loses_no_mass(ranks, wire_dtype, send_ahead):
 
     results = ranks.run(body)
     expected = least_squares.vector(least_squares.model(torch.float32)) - (ranks.size + 1) / 2
-    scale = {"full": 2.0**-23, "bfloat16": 2.0**-8, "float16": 2.0**-11}[wire_dtype]
+    scale = {"full": 2.0**-23, "bfloat16": 2.0**-8, "float16": 2.0**-11}[compression]
     for own, consensus in results:
         np.testing.assert_allclose(consensus, expected, rtol=0, atol=1e-5)
         # They agree to the precision of the wire format.
@@ -74,7 +74,7 @@ def test_weights_that_do_not_fit_float16_are_an_error(ranks):
             model,
             torch.optim.SGD(model.parameters(), lr=1.0),
             communicator,
-            SGPSettings(wire_dtype="float16"),
+            SGPSettings(compression="float16"),
         )
         model.weight.grad = torch.full_like(model.weight, 1e6)
         with pytest.raises(FloatingPointError, match="bfloat16"):

@@ -28,9 +28,9 @@ LAGGING_CENTRE = LASGDSettings(tau_max=1, elastic_beta=0.5)
 """The centre lags behind the mean, so one worker differs from plain SGD, and every round moves the workers."""
 SLOWMO = LocalSGDSettings(local_steps=4, outer="slowmo", num_fragments=2, averaged_steps=3)
 DILOCO = LocalSGDSettings(local_steps=3, delay_steps=2, outer="nesterov", outer_lr=0.7, outer_momentum=0.9)
-DILOCO_ROUNDED = replace(DILOCO, num_fragments=2, wire_dtype="float16")
+DILOCO_ROUNDED = replace(DILOCO, num_fragments=2, compression="float16")
 SPARSELOCO = replace(DILOCO, outer="sparseloco", compression="topk:0.001")
-GRADIENTS_ROUNDED = AllReduceSettings(wire_dtype="bfloat16")
+GRADIENTS_ROUNDED = AllReduceSettings(compression="bfloat16")
 """The rounding error of the last gradients stays in the residual until the next step."""
 EASGD = EASGDSettings()
 EASGD_SHARED = EASGDSettings(communication_period=1, moving_rate=0.5, centre_shards=1)
@@ -56,7 +56,7 @@ EXTRA_SETTINGS = {
     "lasgd": [
         LASGDSettings(tau_max=3),
         LAGGING_CENTRE,
-        LASGDSettings(wire_dtype="bfloat16"),
+        LASGDSettings(compression="bfloat16"),
         LASGDSettings(gradient_point=0.65),
     ],
     "localsgd": [
@@ -98,10 +98,10 @@ SCHEDULES = {
         LASGDSettings(tau_max=0),
         LASGDSettings(tau_max=5),
         LASGDSettings(tau_max=2, compression="4bit"),
-        LASGDSettings(tau_max=4, gradient_point=0.3, wire_dtype="float16"),
+        LASGDSettings(tau_max=4, gradient_point=0.3, compression="float16"),
         LASGDSettings(tau_max=2, elastic_alpha=0.5, elastic_beta=0.7),
     ],
-    "localsgd": [LocalSGDSettings(local_steps=3, wire_dtype="bfloat16"), DILOCO_ROUNDED, SPARSELOCO],
+    "localsgd": [LocalSGDSettings(local_steps=3, compression="bfloat16"), DILOCO_ROUNDED, SPARSELOCO],
     "pipesgd": [
         PipeSGDSettings(compression="2bit:hadamard", look_ahead=1.0),
         PipeSGDSettings(compression="8bit", forecast=True),

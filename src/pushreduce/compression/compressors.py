@@ -207,7 +207,7 @@ def load_states(compressors: Sequence[Compressor], state: Mapping[str, Any]) -> 
     """
     residuals = state.get("rests", {})
     feedbacks = [compressor.feedback for compressor in compressors]
-    refuse_lost_residuals(residuals, feedbacks, "resume with the run's own --compression or --wire-dtype")
+    refuse_lost_residuals(residuals, feedbacks, "resume with the run's own --compression")
     for number, compressor in enumerate(compressors):
         bases = state["bases"][number] if number < len(state.get("bases", ())) else ()
         compressor.load_state_dict({"rests": residuals, "bases": bases})

@@ -95,8 +95,7 @@ def with_own_compression(plain: Variant, compression: Compression) -> Variant:
 
 def in_bfloat16(plain: Variant) -> Variant:
     """Returns the form of a `compressible` variant that every plan lists."""
-    compressed = plain.compressed("bfloat16")
-    return replace(compressed, options=f"{plain.options} --wire-dtype bfloat16", demand=plain.demand + 1.0)
+    return replace(plain.compressed("bfloat16"), demand=plain.demand + 1.0)
 
 
 def _codec_of(compression: Compression) -> Codec:

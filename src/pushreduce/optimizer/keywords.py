@@ -10,8 +10,6 @@ from dataclasses import fields
 from functools import wraps
 from typing import Any, NoReturn, get_args
 
-import torch
-
 from pushreduce import algorithms
 from pushreduce.algorithms.auto.candidates import SCALED, WHITENED
 from pushreduce.algorithms.base.spec import AlgorithmSpec
@@ -37,10 +35,6 @@ def settings_of(algorithm: str, given: dict[str, Any]) -> Any:
         _refuse(name, spec)
     if spec.settings is None:
         return None
-    if isinstance(dtype := given.get("wire_dtype"), torch.dtype):
-        word = {torch.bfloat16: "bfloat16", torch.float16: "float16"}.get(dtype)
-        remedy = f'wire_dtype="{word}"' if word else '"full", "bfloat16" or "float16"'
-        raise SettingsError(f"wire_dtype must be a string, but is {dtype}: pass {remedy}")
     if not isinstance(value := given.get("compression"), str | None):  # Horovod's keyword takes a class.
         raise SettingsError(
             f'compression must be a string, but is {value!r}: pass one such as "none", "float16", "bfloat16" or "2bit"'

@@ -14,6 +14,7 @@ from pushreduce.algorithms.base.shared_settings import (
     WireSettings,
 )
 from pushreduce.algorithms.base.spec import AlgorithmSpec
+from pushreduce.compression.setting import SIXTEEN_BITS
 from pushreduce.settings.graphs import GRAPHS
 from pushreduce.settings.section import documented_option, leaves, types_of
 
@@ -47,9 +48,9 @@ class Check:
 
     @property
     def wire_dtype(self) -> str | None:
-        """The dtype to which messages are compressed, or None if they keep their precision."""
-        is_compressed = isinstance(self.settings, WireSettings) and self.settings.wire_dtype != "full"
-        return self.settings.wire_dtype if is_compressed else None
+        """The 16-bit dtype to which messages are rounded, if any."""
+        name = self.settings.compression if isinstance(self.settings, WireSettings) else None
+        return name if name in SIXTEEN_BITS else None
 
 
 def all_checks() -> list[Check]:
@@ -85,6 +86,8 @@ def _variants(defaults: Any) -> Iterator[Any]:
     for item in fields(defaults):
         if get_origin(annotations[item.name]) is Literal:
             changes += [(item.name, choice) for choice in get_args(annotations[item.name])]
+        elif item.name == "compression" and isinstance(defaults, WireSettings):
+            changes += [(item.name, dtype) for dtype in SIXTEEN_BITS]
         elif item.name == "graph":
             changes += [(item.name, graph) for graph in GRAPHS if graph != defaults.default_graph]
         elif item.name == "forecast":

@@ -159,7 +159,7 @@ def _with_compressed_messages(check: Check, wire_dtype: str, recording: Recordin
         return _difference(check, check.settings, recording), tolerance
     # Not every oracle models rounding. If the events are wrong, it raises the error again.
     except ValueError:
-        return _difference(check, replace(check.settings, wire_dtype="full"), recording), coarse
+        return _difference(check, replace(check.settings, compression=None), recording), coarse
 
 
 def _difference(check: Check, settings: Any, recording: Recording) -> float:

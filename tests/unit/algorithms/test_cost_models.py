@@ -272,7 +272,7 @@ def test_allreduce(num_ranks: int) -> None:
 @pytest.mark.slow_except("2")
 @pytest.mark.parametrize("num_ranks", [2, 8])
 def test_rounded_messages(num_ranks: int) -> None:
-    compute, num_bytes, half = compute_seconds(num_ranks, 0), 4 * NUM_PARAMETERS, {"wire_dtype": "bfloat16"}
+    compute, num_bytes, half = compute_seconds(num_ranks, 0), 4 * NUM_PARAMETERS, {"compression": "bfloat16"}
     for timeline, implementation, settings in (
         (
             cost_model.lasgd(MODEL, num_bytes, compute, 2, encoding=HALF_PRECISION),

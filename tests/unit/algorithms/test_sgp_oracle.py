@@ -216,5 +216,5 @@ def test_a_runs_settings_choose_the_replay():
     assert np.isfinite(replay_with(kept, slot_patience_seconds=0.0)).all()
     with pytest.raises(ValueError, match="left out"):
         replay_with(kept)
-    with pytest.raises(ValueError, match=r"--wire-dtype bfloat16 .*trace with --wire-dtype full"):
-        replay_with([PROMPT, SLOW], wire_dtype="bfloat16")
+    with pytest.raises(ValueError, match=r"--compression bfloat16 .*trace without --compression"):
+        replay_with([PROMPT, SLOW], compression="bfloat16")

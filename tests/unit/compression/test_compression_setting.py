@@ -41,14 +41,8 @@ def test_a_malformed_value_is_refused_with_the_valid_forms(text):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        (
-            "lasgd --compression 2bit --wire-dtype float16",
-            "--compression 2bit and --wire-dtype float16 choose",
-        ),
-        ("allreduce --compression none --wire-dtype float16", "keep only one"),
-        ("sgp --compression bfloat16 --wire-dtype float16", "keep only one"),
         ("pipesgd --compression lowrank:4 --compression-rank 8", "lowrank:4 and --compression-rank 8 choose"),
-        ("pipesgd --wire-dtype float16 --compression-rank 8", "keep only one"),
+        ("pipesgd --compression float16 --compression-rank 8", "keep only one"),
         ("sgp --compression 8bit", "give bfloat16 or float16"),
         ("lasgd --compression 2bit --elastic-alpha 0.5", "--compression 2bit .* leave --elastic-alpha"),
         ("powersgd --compression 2bit", "--compression has an effect only with"),
@@ -61,18 +55,17 @@ def test_what_cannot_apply_is_refused(options, message):
 
 
 def test_the_narrower_settings_select_the_same_compression():
-    assert parse(["--algorithm", "sgp", "--compression", "Float16"]).of_algorithm.wire_dtype == "float16"
+    assert parse(["--algorithm", "sgp", "--compression", "Float16"]).of_algorithm.message_dtype == "float16"
     assert parse(["--algorithm", "easgd", "--compression", "none"]).algorithm == "easgd"
     assert (
         settings_of("pipesgd", {"compression": "lowrank:8", "compression_rank": 8}).chosen_compression.rank
         == 8
     )
-    assert settings_of("localsgd", {"wire_dtype": "bfloat16"}).chosen_compression.name == "bfloat16"
 
 
 def test_positional_arguments_keep_their_places():
     assert PipeSGDSettings(2, 3, 0.5, 8).sent_rank == 8
-    assert LASGDSettings("float16", 3).tau_max == 3
+    assert LASGDSettings(3).tau_max == 3
 
 
 @pytest.mark.parametrize(

@@ -25,14 +25,14 @@ ALLOWED_WAITS = {"adpsgd": 1, "preduce": 2, "easgd": 2, "parameter-server": 1}
 
 VARIANTS = [
     *((name, {}) for name in algorithms.specs()),
-    ("allreduce", {"wire_dtype": "bfloat16"}),
-    ("lasgd", {"wire_dtype": "float16", "gradient_point": 0.7}),
+    ("allreduce", {"compression": "bfloat16"}),
+    ("lasgd", {"compression": "float16", "gradient_point": 0.7}),
     ("lasgd", {"staleness": 3}),
     ("sgp", {"staleness": 1}),
-    ("sgp", {"wire_dtype": "float16", "allreduce_warmup_steps": 6, "momentum_correction": 0.2}),
+    ("sgp", {"compression": "float16", "allreduce_warmup_steps": 6, "momentum_correction": 0.2}),
     ("dpsgd", {"mixing": "after", "correction": "d2"}),
     ("localsgd", {"local_steps": 2, "outer": "slowmo", "allreduce_warmup_steps": 6}),
-    ("localsgd", {"local_steps": 2, "staleness": 1, "num_fragments": 2, "wire_dtype": "bfloat16"}),
+    ("localsgd", {"local_steps": 2, "staleness": 1, "num_fragments": 2, "compression": "bfloat16"}),
     ("pipesgd", {"staleness": 2, "damped_rank": 4, "compression_rank": 2}),
     ("localsgd", {"local_steps": 2, "outer": "isoloco", "compression": "8bit"}),
     (

@@ -100,7 +100,7 @@ def test_the_state_of_a_non_finite_step_cannot_be_saved() -> None:
 )
 def test_an_overflow_of_float16_names_the_remedy(name, options) -> None:
     with pytest.raises(FloatingPointError, match="fit float16: choose bfloat16"):
-        on_gpus(script(name, before_step=poison(7, 1e9), num_steps=12, wire_dtype="float16", **options))
+        on_gpus(script(name, before_step=poison(7, 1e9), num_steps=12, compression="float16", **options))
 
 
 @pytest.mark.parametrize("name", ["allreduce", "lasgd", "sgp"])

@@ -49,7 +49,7 @@ def test_every_algorithm_is_checked_in_its_main_variants() -> None:
     assert {each.title for each in CHECKS} >= {
         "lasgd --tau-max 2",
         "lasgd --worker host",
-        "sgp --wire-dtype float16",
+        "sgp --compression float16",
         "pipesgd --compression-rank 2",
         "pipesgd --forecast",
         "dpsgd --mixing after --correction d2",
@@ -74,7 +74,7 @@ def test_compression_applies_to_the_model() -> None:
             .finals[0]
         )
 
-    assert abs(final("allreduce") - final("allreduce --wire-dtype bfloat16")).max() > 1e-7
+    assert abs(final("allreduce") - final("allreduce --compression bfloat16")).max() > 1e-7
     assert abs(final("pipesgd") - final("pipesgd --compression-rank 2")).max() > 1e-3
     assert abs(final("powersgd") - final("powersgd --compression-rank 2")).max() > 1e-3
 
@@ -139,7 +139,7 @@ def test_wrong_messages_fail_even_where_the_oracle_does_not_model_rounding(comma
         return payload
 
     monkeypatch.setattr(Wire, "decode", losing_values)
-    code, (line,) = command(named("sgp --wire-dtype bfloat16"))
+    code, (line,) = command(named("sgp --compression bfloat16"))
     assert (code, line.split()[0]) == (1, "FAILED")
 
 

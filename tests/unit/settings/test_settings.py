@@ -134,7 +134,7 @@ def test_an_empty_file_gives_the_defaults(empty: str) -> None:
         ("zzzzzz: 1", "unknown setting zzzzzz: see --help"),
         ("recipe: lora", "unknown setting recipe: give --recipe on the command line"),
         ("1: 1", "unknown setting 1"),
-        ("lasgd: {wire_dtype: full}", "unknown setting lasgd.wire_dtype: did you mean wire.wire_dtype?"),
+        ("lasgd: {compression: none}", "unknown setting lasgd.compression: did you mean wire.compression?"),
         ("lasgd: 3", "section lasgd must be a mapping"),
         ("[1, 2]", "the file must be a mapping"),
         ("just text", "the file must be a mapping"),
@@ -177,9 +177,9 @@ def test_names_are_unique_since_options_have_no_section() -> None:
 
 @pytest.mark.parametrize("algorithm", ["allreduce", "lasgd", "sgp"])
 def test_what_several_sections_have_is_one_setting(algorithm: str) -> None:
-    settings = with_values(algorithm=algorithm, wire_dtype="bfloat16")
+    settings = with_values(algorithm=algorithm, compression="bfloat16")
     assert type(settings.of_algorithm) is algorithms.spec(algorithm).settings
-    assert settings.of_algorithm.wire_dtype == "bfloat16"
+    assert settings.of_algorithm.compression == "bfloat16"
 
 
 def test_every_number_has_an_interval() -> None:
@@ -242,7 +242,6 @@ OTHER_VALUES = {
     "graph_checksum": "a",
     "num_peers": 2,
     "biased": True,
-    "wire_dtype": "bfloat16",
     "compression": "bfloat16",
     "slot_patience_seconds": 0.5,
     "servers": 2,
@@ -339,7 +338,7 @@ def test_a_setting_that_would_be_ignored_is_refused(
         ({"model": ""}, "--model is empty"),
         ({"algorithm": "sgp", "num_peers": 2, "two_peer_rounds": 5}, "--two-peer-rounds has no effect"),
         ({"algorithm": "sgp", "biased": True}, "add --tau 1"),
-        ({"wire_dtype": "bfloat16", "elastic_alpha": 0.5}, "leave --elastic-alpha and --elastic-beta at 1"),
+        ({"compression": "bfloat16", "elastic_alpha": 0.5}, "leave --elastic-alpha and --elastic-beta at 1"),
         ({"gradient_point": 0.5, "elastic_beta": 0.5}, "leave --elastic-alpha and --elastic-beta at 1"),
         ({"algorithm": "localsgd", "delay_steps": 9}, "give at most --local-steps, 8"),
         ({"algorithm": "localsgd", "local_steps": 2, "num_fragments": 3}, "give at most --local-steps, 2"),

@@ -171,7 +171,7 @@ def test_ranks_compare_the_value_of_the_chosen_algorithm(algorithm, shared, fiel
         ("powersgd", {"compression_rank": 0}, "^compression_rank is 0: it must lie in"),
         ("sgp", {"momentum_correction": 0.1}, "^momentum_correction needs an optimizer with momentum"),
         ("sgp", {"graph": "ring", "num_peers": 2}, '^num_peers has an effect only with graph="exponential",'),
-        ("lasgd", {"wire_dtype": torch.bfloat16}, 'must be a string, .* pass wire_dtype="bfloat16"'),
+        ("lasgd", {"compression": torch.bfloat16}, "^compression must be a string"),
         ("allreduce", {"staleness": 1}, "only with lasgd, sgp, adpsgd, .* or parameter-server, not with"),
     ],
 )

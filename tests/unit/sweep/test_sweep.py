@@ -259,6 +259,15 @@ def test_a_run_that_was_resumed_by_hand_with_other_options_is_refused(folder, ca
     assert "own settings.yaml is not the same" in call(SIMULATED)
 
 
+def test_a_run_that_was_started_with_wire_dtype_counts_as_unchanged(folder, call, trained):
+    text = "cluster: c.yaml\noptions: --compression bfloat16"
+    assert call(text) == ""
+    record = folder / "runs/s/default-seed0.json"
+    record.write_text(record.read_text().replace("--compression", "--wire-dtype"))
+    assert call(text) == ""
+    assert len(trained()) == 1
+
+
 def test_a_file_that_is_edited_during_the_sweep_stops_it(folder, call, trained, monkeypatch):
     editing = FAKE_TRAINER + "import os; os.utime('c.yaml', (1, 1))"
     monkeypatch.setattr(processes, "_PROGRAM", [sys.executable, "-S", "-c", editing])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import ClassVar, Literal
+from typing import ClassVar
 
 from pushreduce.compression.setting import Compression, compression_named
 from pushreduce.settings.graphs import GRAPHS, EdgeList, named_or_read
@@ -72,8 +72,6 @@ class GraphSettings(SharedSection):
 class WireSettings(SharedSection):
     """The format of messages, for algorithms that can compress them."""
 
-    wire_dtype: Literal["full", "bfloat16", "float16"] = "full"
-    """The precision of messages. It is another way to give the 16-bit values of --compression."""
     compression: str | None = field(default=None, kw_only=True)
     """The format of messages: none, bfloat16, float16, 8bit, 4bit, 3bit, 2bit, 1bit (add :hadamard to rotate the values
     first), topk:0.03 (the fraction kept) or lowrank:4. What a message leaves out is added to a later one
@@ -89,7 +87,7 @@ class WireSettings(SharedSection):
 
     @property
     def chosen_compression(self) -> Compression:
-        """The compression that `compression` or one of the narrower settings selects.
+        """The compression that `compression` or a narrower setting selects.
 
         Raises:
             SettingsError: if `compression` is malformed, or if two settings select different ones.
@@ -105,10 +103,7 @@ class WireSettings(SharedSection):
 
     def _compressions_given(self) -> dict[str, str]:
         """Returns the value of `compression` that each given option stands for."""
-        given = {} if self.compression is None else {f"--compression {self.compression}": self.compression}
-        if self.wire_dtype != "full":
-            given[f"--wire-dtype {self.wire_dtype}"] = self.wire_dtype
-        return given
+        return {} if self.compression is None else {f"--compression {self.compression}": self.compression}
 
     @property
     def is_compressed(self) -> bool:

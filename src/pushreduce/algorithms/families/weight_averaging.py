@@ -24,7 +24,7 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.handles import CombinedHandle, Handle
 from pushreduce.compression.compressors import Compressor, load_states, states_of
 from pushreduce.compression.differences import CompressedWeights
-from pushreduce.compression.setting import Compression, compression_named
+from pushreduce.compression.setting import Compression
 
 
 class WeightAveraging(CountedRounds):
@@ -49,7 +49,6 @@ class WeightAveraging(CountedRounds):
         keeps_sent: whether the sent weights remain available beside the mean. Otherwise the mean overwrites them.
         compression: see `compression/differences.py`. Without `keeps_residual`, messages are not compressed while ranks
             finish, so that no residual remains. Nor are the first ones afterwards.
-        wire_dtype: another way to give a 16-bit `compression`, which implies `keeps_sent`.
         keeps_residual: whether all messages are compressed instead, and the residual is part of the state. The
             subclass then has to set `common` of each fragment to weights that all workers know.
         seed: see `compressor_for`.
@@ -73,7 +72,6 @@ class WeightAveraging(CountedRounds):
         rounds_per_step: float = 1.0,
         keeps_sent: bool = True,
         compression: Compression | None = None,
-        wire_dtype: str = "full",
         seed: int = 0,
         alone_is_mean: bool = True,
         keeps_residual: bool = False,
@@ -83,10 +81,10 @@ class WeightAveraging(CountedRounds):
     ) -> None:
         super().__init__(model, optimizer, communicator, rounds_per_step=rounds_per_step, **shared)
         self._is_own_mean = communicator.size == 1 and alone_is_mean  # If so, only counters are sent.
-        compression = compression or compression_named(wire_dtype)
+        compression = compression or Compression()
         self._is_compressed = not compression.is_none and communicator.size > 1
         self._keeps_residual = keeps_residual and self._is_compressed
-        self._keeps_sent = keeps_sent or (self._is_compressed and wire_dtype != "full")
+        self._keeps_sent = keeps_sent
         ends = self.parameters.fragment_ends(num_fragments)
         self._num_fragments = num_fragments
         self._max_in_flight = min(max_in_flight or num_fragments, num_fragments)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import InitVar, dataclass, field
-from typing import ClassVar, Literal
+from typing import ClassVar
 
 from pushreduce.algorithms.base.shared_settings import COMPRESSION_RANK, STALENESS, WireSettings
 from pushreduce.settings.section import Alias, SettingsError
@@ -30,8 +30,6 @@ class PipeSGDSettings(WireSettings):
     """Gradients are compressed with error feedback. This suits networks on which an all-reduce takes longer than a
     step. By default they are not compressed. It is another way to give --compression lowrank:RANK.
     """
-    # It is keyword-only here, so that `pipeline_steps` remains the first positional argument.
-    wire_dtype: Literal["full", "bfloat16", "float16"] = field(default="full", kw_only=True)
     look_ahead: float = field(default=0.0, kw_only=True)
     """Compute each gradient at the weights plus this many times the last update, to make up for its delay. A value
     equal to --staleness predicts the weights to which the gradient will be applied.

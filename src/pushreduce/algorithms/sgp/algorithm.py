@@ -78,7 +78,7 @@ class SGP(Gossip):
         self._push_sum = self._open_push_sum(
             topology,
             num_slot_rounds=settings.num_slot_rounds,
-            wire_dtype=settings.wire_dtype,
+            wire_dtype=settings.message_dtype,
             biased=settings.biased,
             on_apply=self._record_message,
         )

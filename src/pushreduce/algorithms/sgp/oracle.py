@@ -43,10 +43,10 @@ def replay(
     Raises:
         ValueError: if messages were compressed. See also `replay_sgp` and `replay_sgp_by_event`.
     """
-    if settings.wire_dtype != "full":
+    if settings.is_compressed:
         raise ValueError(
-            f"--wire-dtype {settings.wire_dtype} rounds the messages, which the oracle does not model: "
-            "record the trace with --wire-dtype full"
+            f"--compression {settings.compression} rounds the messages, which the oracle does not model: "
+            "record the trace without --compression"
         )
     topology = build_topology(settings.load_graph(), len(events), seed=seed, **settings.peer_options)
     by_round = partial(replay_sgp, send_ahead=settings.send_ahead)

@@ -55,14 +55,16 @@ class SGPSettings(WireSettings, GraphSettings):
     ONLY_WITH = (OnlyWith(("num_peers", "two_peer_rounds"), "graph", (*EXPONENTIAL_GRAPHS, None)),)
 
     def __post_init__(self) -> None:
-        """Sets `wire_dtype` from `compression`, because PushSum's messages are described by their dtype alone."""
-        if self.compression is not None and self.is_compressed:
-            if self.chosen_compression.name not in SIXTEEN_BITS:
-                raise SettingsError(
-                    f"--compression {self.compression} suits gradients and differences, but SGP sends shares of the "
-                    "weights themselves: give bfloat16 or float16, or choose another algorithm"
-                )
-            object.__setattr__(self, "wire_dtype", self.chosen_compression.name)
+        if self.is_compressed and self.chosen_compression.name not in SIXTEEN_BITS:
+            raise SettingsError(
+                f"--compression {self.compression} suits gradients and differences, but SGP sends shares of the "
+                "weights themselves: give bfloat16 or float16, or choose another algorithm"
+            )
+
+    @property
+    def message_dtype(self) -> str:
+        """The precision of PushSum's messages, which is "full" or the name of a 16-bit type."""
+        return self.chosen_compression.name if self.is_compressed else "full"
 
     @property
     def default_graph(self) -> str:

@@ -82,6 +82,8 @@ class Definition:
         if not _file_of(run).exists():
             return "the record of its options"
         stored = json.loads(_file_of(run).read_bytes())
+        if "--wire-dtype" in stored:  # Releases up to 0.8.0 had this second spelling.
+            stored["--compression"] = stored.pop("--wire-dtype")
         facts = self.facts | (_saved_settings(run) if _SAVED in stored else {})
         return next((name for name in facts | stored if facts.get(name) != stored.get(name)), None)
 

@@ -42,6 +42,7 @@ from pushreduce.research.training.settings.migrations import (
     FORMER_MAX_LR_SCALING,
     FORMER_SEQUENCE_LENGTH,
     with_former_graph,
+    with_former_wire_dtype,
 )
 from pushreduce.research.training.settings.run import Settings, to_text
 from pushreduce.settings import yaml_text
@@ -159,7 +160,10 @@ def _digest(content: dict[str, Any]) -> bytes:
 
 
 def _as_known_to(run: RunDirectory, settings: Settings) -> dict[str, Any]:
-    """Returns the settings without those that have their defaults and that the run's release did not have yet."""
+    """Returns the settings as the run's release would have read the same command.
+
+    Only their digest tells which stopped run a command continues. It covers the names and defaults of that release.
+    """
     text = run.settings_yaml.read_text(errors="replace")
     known = set(re.findall(r"^ *(\w+):", text, flags=re.MULTILINE))
 
@@ -178,6 +182,8 @@ def _as_known_to(run: RunDirectory, settings: Settings) -> dict[str, Any]:
     has_former_limit = f" max_lr_scaling: {FORMER_MAX_LR_SCALING}\n" in text
     if has_former_limit and settings.optimizer.max_lr_scaling == MAX_LR_SCALING_OF_DEFAULT_DATA:
         content["optimizer"]["max_lr_scaling"] = FORMER_MAX_LR_SCALING
+    if "wire_dtype" in known:
+        content = with_former_wire_dtype(content, was_given=" wire_dtype: full\n" not in text)
     return content if "topology" in known else with_former_graph(content)
 
 

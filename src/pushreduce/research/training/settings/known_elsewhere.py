@@ -1,4 +1,4 @@
-"""Leads from the options that users know from Transformers' `Trainer` and from TRL to those of `pushreduce train`."""
+"""Leads from the options of Transformers' `Trainer`, TRL and earlier releases to those of `pushreduce train`."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ _NAMES_BY_ADVICE = {
     "use --lora-rank": "lora-r",
     "use --recipe lora or qlora": "use-peft",
     "use --num-loader-workers": "dataloader-num-workers",
+    "use --compression": "wire-dtype",
     "use --fsdp": "deepspeed",
     "remove it, because only the responses of chats are ever learnt": "assistant-only-loss completion-only-loss",
     "remove it, because every run writes all its steps for TensorBoard": "logging-steps logging-strategy report-to",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from pushreduce.compression.setting import compression_named
 from pushreduce.settings.format_version import (
     FORMAT_KEY,
     Content,
@@ -42,7 +43,7 @@ def migrate_settings(content: Any, source: object = "the file") -> Any:
     version = check_format(content, source, unversioned=1 if is_format_1 else 2)
     content = {key: value for key, value in content.items() if key != FORMAT_KEY}
     content = _without_unused_length(migrate(content, version, _MIGRATIONS))
-    return _with_former_evaluations(_with_shared_graph(content))
+    return _with_former_evaluations(_with_shared_graph(_without_wire_dtype(content)))
 
 
 def _section(content: Content, name: str) -> Content:
@@ -82,6 +83,28 @@ def _with_shared_graph(content: Content) -> Content:
 def with_former_graph(content: Content) -> Content:
     """Returns a run's settings with the default graph in the place where earlier releases had it."""
     return content | {"sgp": {"tau": content["sgp"]["tau"], "graph": "exponential"} | content["sgp"]}
+
+
+def _without_wire_dtype(content: Content) -> Content:
+    """Turns `wire_dtype`, which every run up to 0.8.0 has saved, into the `compression` that it stood for."""
+    wire = dict(_section(content, "wire"))
+    if "wire_dtype" not in wire:
+        return content
+    dtype = wire.pop("wire_dtype")
+    if dtype == "full":
+        return content | {"wire": wire}
+    if compression_named(wire.get("compression") or dtype) != compression_named(dtype):
+        raise FormatError(
+            "wire.wire_dtype and wire.compression choose different formats: remove wire.wire_dtype"
+        )
+    return content | {"wire": wire | {"compression": dtype}}
+
+
+def with_former_wire_dtype(content: Content, *, was_given: bool) -> Content:
+    """Returns a run's settings with `wire_dtype`, which takes the place of `compression` if it `was_given`."""
+    compression = content["wire"]["compression"]
+    dtype, compression = (compression, None) if was_given else ("full", compression)
+    return content | {"wire": {"wire_dtype": dtype, "compression": compression}}
 
 
 def _from_format_1(content: Content) -> Content:
