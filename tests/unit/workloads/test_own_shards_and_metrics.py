@@ -14,7 +14,6 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from pushreduce import workloads
 from pushreduce.cli import compare, replay, simulate
-from pushreduce.research.training import rank_setup
 from pushreduce.research.training.reporting import curves
 from pushreduce.research.training.settings.command_line import parse
 from pushreduce.workloads.interface import Workload
@@ -100,17 +99,6 @@ def test_each_worker_trains_on_exactly_its_shard(shards):
 
 def test_the_ranks_of_a_host_divide_its_shard():
     assert seen_by(open_ranks(write(), (0, 1, 1, 0))) == [{0}, {2, 4}, {3, 5}, {1}]
-
-
-@pytest.mark.parametrize(
-    ("places", "hosts"),
-    [
-        ([("a", 0), ("b", 0), ("a", 1), ("b", 1)], [0, 1, 0, 1]),
-        ([("a", 0), ("a", 1), ("a", 0), ("b", 0)], [0, 0, 1, 2]),
-    ],
-)
-def test_hosts_are_numbered_by_their_first_ranks(places, hosts):
-    assert rank_setup._host_of_rank(mock.Mock(allgather=lambda _: places)) == hosts
 
 
 def test_an_option_or_a_settings_file_turns_the_shards_off():

@@ -22,6 +22,7 @@ from torch import nn
 
 from pushreduce import algorithms, workloads
 from pushreduce.algorithms.auto.explanation import since_resuming
+from pushreduce.algorithms.base.group import group_of
 from pushreduce.algorithms.base.rank_local import keep_unmatched_local, unsaved_buffers
 from pushreduce.communication.interface.agreement import AgreedError, agree, agree_with_root, build_on_all
 from pushreduce.communication.interface.communicator import Communicator
@@ -71,7 +72,10 @@ def train_or_evaluate(settings: Settings, communicator: Communicator) -> int:
     if settings.evaluate is not None:
         # The training's partition of the data may not fit a different number of ranks.
         data = replace(data, batch_size_per_rank=None, shard_proportions=None, shards="iid")
-    worker_of_rank = _host_of_rank(communicator) if settings.has_host_workers else None
+    worker_of_rank = None
+    if settings.has_host_workers and settings.evaluate is None:  # An evaluation has no workers.
+        hosts = build_on_all(communicator, lambda: group_of(communicator).split_by_host(communicator))
+        worker_of_rank = hosts.host_of_rank
     workload = open_same_data(
         communicator,
         lambda: workloads.build_workload(
@@ -99,17 +103,6 @@ def train_or_evaluate(settings: Settings, communicator: Communicator) -> int:
         else describe_environment(communicator.size),
         start_command=launchers.start_command(communicator.size, communicator.local_size),
     )
-
-
-def _host_of_rank(communicator: Communicator) -> list[int]:
-    """Numbers the hosts in the order of their first ranks, as the algorithm will. It is collective."""
-    latest: dict[str, int] = {}
-    hosts: list[int] = []
-    for name, local_rank in communicator.allgather((socket.gethostname(), communicator.local_rank)):
-        if local_rank == 0 or name not in latest:  # Containers may share a name.
-            latest[name] = max(latest.values(), default=-1) + 1
-        hosts.append(latest[name])
-    return hosts
 
 
 def run_rank(
