@@ -115,8 +115,12 @@ def hooks_of(module: nn.Module) -> list[Callable[..., Any]]:
 
 def gradient_hooks_of(weight: torch.Tensor) -> list[Callable[..., Any]]:
     """Returns the hooks that `register_hook` and `register_post_accumulate_grad_hook` have added to a weight."""
-    registries = [weight._backward_hooks, weight._post_accumulate_grad_hooks]
-    return [hook for registry in registries if registry for hook in registry.values()]
+    return [*(weight._backward_hooks or {}).values(), *hooks_after_accumulation(weight)]
+
+
+def hooks_after_accumulation(weight: torch.Tensor) -> list[Callable[..., Any]]:
+    """Returns only the hooks of `register_post_accumulate_grad_hook`."""
+    return list((weight._post_accumulate_grad_hooks or {}).values())
 
 
 def unsaved_buffer_names(model: nn.Module) -> set[str]:
@@ -395,10 +399,6 @@ def fsdp_divisor_after_reduction(given: Mapping[str, Any], reduce_dtype: torch.d
         given["force_sum_reduction_for_comms"],
     )
     return float(divisor or 1)
-
-
-def hooks_after_accumulation(parameter: torch.Tensor) -> list[Callable[..., Any]]:
-    return list((parameter._post_accumulate_grad_hooks or {}).values())
 
 
 def completed_work(outputs: Sequence[torch.Tensor]) -> Any:

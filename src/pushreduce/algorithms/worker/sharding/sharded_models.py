@@ -161,7 +161,8 @@ def _obstacle_in(parameters: Sequence[Any], given: dict[str, Any]) -> str:
     hooks = (
         hook for each in parameters for hook in torch_private.hooks_after_accumulation(each.sharded_param)
     )
-    # Ours only follow the pass, as that of an emulated step does.
+    # Ours only follow the pass, as that of an emulated step does. A library's may update the weights, as those of
+    # Transformers' layer-wise optimizers do.
     if not all(str(getattr(hook, "func", hook).__module__).startswith("pushreduce.") for hook in hooks):
         return "the script uses its gradients during the backward pass"
     if not given["unsharded_grads"][0].is_floating_point():
