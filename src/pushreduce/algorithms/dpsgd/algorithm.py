@@ -52,7 +52,7 @@ class DPSGD(Gossip):
         self._pushed_round = -1  # The last round whose message has been sent.
         self._c: torch.Tensor | None = None
         topology = self._agree_on_topology(settings, seed)
-        topology.require_doubly_stochastic()
+        topology.require_doubly_stochastic("use SGP")
         if self.communicator.size == 1:
             return
         self._push_sum = self._open_push_sum(

@@ -160,11 +160,9 @@ class NeighbourAveraging(Gossip):
                 self.communicator.size, self.mixing_matrix, is_doubly_stochastic=self.needs_doubly_stochastic
             )
             self.describe_graph = lambda: f"the graph is that of {type(self).__name__}.mixing_matrix"
-        elif self.needs_doubly_stochastic and not self._graph.is_doubly_stochastic:
-            raise ValueError(
-                "this algorithm needs doubly stochastic weights, but some workers of the directed graph receive more "
-                "than they send: balance the weights, or set needs_doubly_stochastic = False in a plug-in that "
-                "corrects for that"
+        elif self.needs_doubly_stochastic:
+            self._graph.require_doubly_stochastic(
+                "set needs_doubly_stochastic = False in a plug-in that corrects for that"
             )
         build_on_all(self.communicator, self.set_up)
         if isinstance(self._graph, MatrixGraph):

@@ -77,12 +77,16 @@ class Topology(ABC):
         np.fill_diagonal(matrix, 1 - matrix.sum(axis=0))
         return matrix
 
-    def require_doubly_stochastic(self) -> None:
-        """Raises ValueError if plain averaging on this graph would not conserve the mean."""
+    def require_doubly_stochastic(self, alternative: str) -> None:
+        """Raises ValueError if plain averaging on this graph would not conserve the mean.
+
+        Args:
+            alternative: the remedy for a user who wants to keep the graph.
+        """
         if not self.is_doubly_stochastic:
             raise ValueError(
                 "this algorithm needs doubly stochastic weights, but some workers of the directed graph receive more "
-                "than they send: balance the weights, make the graph undirected, or use SGP"
+                f"than they send: balance the weights, make the graph undirected, or {alternative}"
             )
 
 
