@@ -8,6 +8,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -359,6 +360,22 @@ def test_a_run_that_another_job_trains_is_not_deleted(folder, call, trained):
         assert "in use by another job" in call(SIMULATED + "variants: {a: --trace}")
         other.communicate(b"\n")
     assert (run / "settings.yaml").exists()
+
+
+def test_a_discarded_run_is_gone_before_its_lock_is_released(folder, monkeypatch):
+    (run,) = plan_of(SIMULATED, folder).runs
+    run.path.mkdir(parents=True)
+    existed_at_release = []
+
+    @contextmanager
+    def acquire(*_):
+        yield
+        existed_at_release.append(run.path.exists())
+
+    monkeypatch.setattr(processes.run_lock, "acquire", acquire)
+    processes.discard(run)
+    assert existed_at_release == [False]
+    assert not list(run.path.parent.iterdir())
 
 
 def points_of(draw) -> list:

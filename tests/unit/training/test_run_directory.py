@@ -16,7 +16,7 @@ import pytest
 from threaded_ranks import error_of, results_of
 
 from pushreduce.communication.interface.communicator import Communicator
-from pushreduce.research.training import run_directory
+from pushreduce.research.training import run_directory, run_lock
 from pushreduce.research.training.run_directory import RunDirectory
 from pushreduce.research.training.settings.run import Settings, load, run_settings
 
@@ -203,7 +203,7 @@ def test_a_file_system_without_locks_holds_runs_too(
     def no_locks(*_: object) -> None:
         raise OSError(number, os.strerror(number))
 
-    monkeypatch.setattr(run_directory.fcntl, "lockf", no_locks)
+    monkeypatch.setattr(run_lock.fcntl, "lockf", no_locks)
     assert create(1, replace(run_settings(), run_dir=str(tmp_path / "run"))).settings_yaml.exists()
     assert "has no locks" in capsys.readouterr().err
 
@@ -218,5 +218,5 @@ def test_a_run_resumes_once_its_previous_job_has_ended(
         assert other.stdin is not None
         end = other.stdin.close
         # The other job ends once the resuming run has found the directory locked.
-        monkeypatch.setattr(run_directory.time, "sleep", lambda _: end())
+        monkeypatch.setattr(run_lock.time, "sleep", lambda _: end())
         create(1, replace(settings, resume=True))

@@ -6,7 +6,6 @@ flight, which changes the later steps. Its row is thus always that of an uninter
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
 import shlex
@@ -18,13 +17,14 @@ from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import psutil
 
 from pushreduce.research.sweep.definitions import Definition
 from pushreduce.research.sweep.plan import Run
 from pushreduce.research.sweep.results import UNFINISHED, status_of
-from pushreduce.research.training import divergence
+from pushreduce.research.training import divergence, run_lock
 
 _POLL_SECONDS = 0.1
 _PROGRESS_SECONDS = 30.0
@@ -74,14 +74,12 @@ def discard(run: Run) -> None:
     """Deletes the run's directory, if it has one. Raises ValueError if another job is training in it."""
     if not run.path.exists():
         return
-    with (run.path / ".lock").open("w") as lock:
-        try:
-            fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except (BlockingIOError, PermissionError) as error:
-            raise ValueError(f"{run.path} is in use by another job: wait for that job, or stop it") from error
-        except OSError:  # The file system has no locks, of which a run warns itself.
-            pass
-    shutil.rmtree(run.path)
+    lock = run_lock.acquire(run.path, 0.0)
+    if lock is None:
+        raise ValueError(f"{run.path} is in use by another job: wait for that job, or stop it")
+    # NFS cannot delete a folder with an open file. So the run is moved while it is locked, and deleted afterwards.
+    with TemporaryDirectory(prefix=".discarded-", dir=run.path.parent) as discarded, lock:
+        run.path.rename(Path(discarded, run.path.name))
 
 
 def _stop(jobs: list[_Job]) -> None:

@@ -6,13 +6,10 @@ The only file written here is `settings.yaml`, whose presence marks the director
 
 from __future__ import annotations
 
-import errno
-import fcntl
 import hashlib
 import itertools
 import re
 import socket
-import sys
 import time
 from contextlib import suppress
 from dataclasses import asdict, replace
@@ -24,6 +21,7 @@ from pushreduce.communication.interface.agreement import AgreedError, agree, agr
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.file_exchange import inside
 from pushreduce.communication.runtime.shared_folder import first_ranks_of
+from pushreduce.research.training import run_lock
 from pushreduce.research.training.divergence import marker_of
 from pushreduce.research.training.launchers import torchrun_job
 from pushreduce.research.training.replication.disks import Disks
@@ -53,8 +51,6 @@ _LOCK_TIMEOUT_SECONDS = 120.0
 """How long a resumed run waits for the lock. The previous job may still be saving a checkpoint, and NFS keeps the lock
 of a dead host for 90 s.
 """
-_NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
-"""The errors from file systems without locks, such as NFS 3 without its lock daemon or Lustre without `flock`."""
 _COMMAND = ".command"
 _locks: list[TextIO] = []  # The lock files stay open, because closing one releases its lock.
 
@@ -226,7 +222,7 @@ def _check_and_lock(
         if not is_locked:
             raise ValueError(f"{looks[rank][1]} is in use by another job: stop that job, or change --run-dir")
         if path in made:
-            made.append(path / ".lock")
+            made.append(path / run_lock.LOCK_FILE)
 
     agree(communicator, lock if rank in disks.leaders else lambda: None)
     return [identity for identity, _ in held]
@@ -261,30 +257,10 @@ def _clean_up(communicator: Communicator, made: list[Path]) -> None:
 
 def _lock(path: Path, timeout_seconds: float) -> bool:
     """Locks the directory until this process exits for any reason. Returns False if another process keeps the lock."""
-    file = (path / ".lock").open("w")
-    deadline = time.monotonic() + timeout_seconds
-    has_warned = False
-    while True:
-        try:
-            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError, PermissionError:
-            if time.monotonic() >= deadline:
-                file.close()
-                return False
-        except OSError as error:
-            if error.errno not in _NO_LOCKS:
-                raise
-            text = f"the file system of {path} has no locks: make sure that no other job uses this directory"
-            print(text, file=sys.stderr, flush=True)
-            return True
-        else:
-            _locks.append(file)
-            return True
-        if not has_warned:
-            has_warned = True
-            text = f"{path} is in use by another job: waiting up to {timeout_seconds:g} s for it to end"
-            print(text, file=sys.stderr, flush=True)
-        time.sleep(0.1)
+    file = run_lock.acquire(path, timeout_seconds)
+    if file is not None:
+        _locks.append(file)
+    return file is not None
 
 
 def _unwritable(path: Path, error: OSError, rank: int = 0) -> ValueError:
