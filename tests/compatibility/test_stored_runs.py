@@ -52,6 +52,7 @@ def test_a_run_resumes_as_it_did_in_its_own_release(release: str, name: str, run
     assert simulate("--", "--run-dir", folder, "--resume", "--no-trace", "--epochs", 2) == 0
 
     assert "resumed at epoch 1." in (folder / "log.txt").read_text()
+    assert read_summary(folder)["was_resumed"]
     assert checkpoints.items() <= contents(folder / "checkpoints").items()
     resumed = [each for each in read_records(folder / "metrics.rank0.jsonl") if each["kind"] == "step"]
     assert resumed[: len(steps)] == steps

@@ -350,6 +350,13 @@ def test_only_a_simulated_run_starts_again_and_a_resumed_one_is_marked(folder, c
     assert ("| 1 (1 resumed) |" in (folder / "runs/s/results.md").read_text()) == is_kept
 
 
+def test_the_summary_says_whether_a_run_was_resumed(folder, call, trained, monkeypatch):
+    resumed = FAKE_TRAINER.replace("summary = {", 'summary = {"was_resumed": True, ')
+    monkeypatch.setattr(processes, "_PROGRAM", [sys.executable, "-S", "-c", resumed])
+    assert call(SIMULATED) == ""
+    assert rows_in(folder)[0]["was_resumed"] == "True"
+
+
 def test_a_run_that_another_job_trains_is_not_deleted(folder, call, trained):
     assert "has failed" in call(SIMULATED + "variants: {a: --trace}")
     run = folder / "runs/s/a-seed0"

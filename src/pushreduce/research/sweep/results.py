@@ -110,7 +110,7 @@ def _results(run: Run, plan: Plan) -> dict[str, Any]:
         arrival = arrival_at(plan.target, plan.headline_among(metadata.metrics), records)
         results |= dict(zip(_OF_ARRIVAL, arrival or (None, None, None), strict=True))
     results |= {name: summary[name] for name in _FROM_SUMMARY if summary.get(name) is not None}
-    return results | {"was_resumed": _was_resumed(run)}
+    return results | {"was_resumed": _was_resumed(run, summary)}
 
 
 def arrival_at(target: float, metric: Metric, records: Sequence[Record]) -> Arrival | None:
@@ -126,8 +126,11 @@ def arrival_at(target: float, metric: Metric, records: Sequence[Record]) -> Arri
     return None
 
 
-def _was_resumed(run: Run) -> bool:
-    """Returns whether the run has been stopped on its way. The log is where every release has recorded that."""
+def _was_resumed(run: Run, summary: Mapping[str, Any]) -> bool:
+    """Returns whether the run has been stopped on its way."""
+    if "was_resumed" in summary:
+        return bool(summary["was_resumed"])
+    # Releases up to 0.8.0 recorded that only in the log.
     log = run.path / "log.txt"
     return log.exists() and b" resumed at epoch " in log.read_bytes()
 

@@ -246,6 +246,7 @@ def run_rank(
                 ended=ended,
                 start_command=start_command,
                 num_skipped_files=num_skipped,
+                was_resumed=loop.resumed_from_samples > 0,
                 peak_learning_rate=loop.learning_rate.peak,
                 commit=environment["commit"],
                 time_stretch=environment["time_stretch"],
