@@ -92,15 +92,16 @@ def compute(plan: Plan, chosen: Sequence[Run], arguments: argparse.Namespace) ->
 
 
 def _write_own(plan: Plan, headline: Metric) -> None:
-    rows = _merged(plan, {})
+    records = results.records_of(plan)
+    rows = _merged(plan, records, {})
     results.write_csv(plan.folder / "results.csv", rows)
     _write_tables(plan.folder, rows, plan.baseline, headline)
-    draw_curves(plan, headline)
+    draw_curves(plan, headline, records)
 
 
 def publish(experiment: Path, plan: Plan) -> None:
     """Puts the runs that have ended into the experiment's own directory, in place of its rows for the same runs."""
-    rows = _merged(plan, read_results(experiment))
+    rows = _merged(plan, results.records_of(plan), read_results(experiment))
     results.write_csv(experiment / "results.csv", rows)
     report(experiment, rows, plan.baseline)
     if (figure := plan.folder / "metric.png").exists():
@@ -108,9 +109,9 @@ def publish(experiment: Path, plan: Plan) -> None:
     print(f"Published {experiment / 'results.csv'}")
 
 
-def _merged(plan: Plan, earlier: Mapping[tuple[str, str, int], Row]) -> list[Row]:
+def _merged(plan: Plan, records: results.Records, earlier: Mapping[tuple[str, str, int], Row]) -> list[Row]:
     """Returns the sorted rows of the plan's runs that have ended, here or in `earlier`."""
-    own = zip(plan.runs, results.rows_of(plan), strict=True)
+    own = zip(plan.runs, results.rows_of(plan, records), strict=True)
     rows = {**earlier, **{run.key: row for run, row in own if row["status"] != results.UNFINISHED}}
     return [rows[key] for key in sorted(run.key for run in plan.runs) if key in rows]
 

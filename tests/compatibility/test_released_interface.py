@@ -17,7 +17,7 @@ from stored import PROMISED, RELEASE_NAMES, RELEASES, interface_of
 from pushreduce.research.simulation.plan_view import CSV_FIELDS
 from pushreduce.research.sweep.file import read_sweep_file
 from pushreduce.research.sweep.plan import make_plan
-from pushreduce.research.sweep.results import rows_of
+from pushreduce.research.sweep.results import records_of, rows_of
 from pushreduce.research.training.reporting.comparison import read_settings
 from pushreduce.research.training.settings import command_line
 
@@ -141,7 +141,7 @@ def test_a_stored_run_fills_the_row_of_a_sweep(release: str, runs_of, tmp_path: 
     (tmp_path / "sweep.yaml").write_text("{num_ranks: 2, target: 0}")
     plan = make_plan(read_sweep_file(tmp_path / "sweep.yaml"), tmp_path)
     shutil.copytree(runs_of(release) / "lasgd", plan.runs[0].path)
-    (row,) = rows_of(plan)
+    (row,) = rows_of(plan, records_of(plan))
     assert [name for name, value in row.items() if value in (None, "")] == ["group"]
     assert {"top1_percent", "validation_loss", "iteration_ms_mean", "samples_per_second"} <= row.keys()
 

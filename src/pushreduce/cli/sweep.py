@@ -215,7 +215,8 @@ def _report(plan: Plan, headline: Metric) -> None:
     from pushreduce.research.sweep.curves import draw_curves, remove_figures_of_former_metrics
 
     remove_figures_of_former_metrics(plan)
-    rows = results.rows_of(plan)
+    records = results.records_of(plan)
+    rows = results.rows_of(plan, records)
     results.write_csv(plan.folder / "results.csv", rows)
     headline_columns = table.headline_columns(rows, headline, plan.baseline)
     times = table.time_columns(plan.clock, headline, plan.target)
@@ -226,7 +227,7 @@ def _report(plan: Plan, headline: Metric) -> None:
     note = used_settings.note_on(unasked)
     whole = table.cells(rows, [*headline_columns, *times, *further, *used])
     (plan.folder / "results.md").write_text(table.markdown(whole) + note, encoding="utf-8")
-    draw_curves(plan, headline)
+    draw_curves(plan, headline, records)
     lines = table.cells(rows, [headline_columns[0], *times, *table.used_columns(rows, unasked)])
     print("\n" + text_table(lines, justify="left"))
     print(f"{table.footnote(lines)}{note}\nThe whole table, results.csv and the figures are in {plan.folder}")

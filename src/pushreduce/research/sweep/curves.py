@@ -17,7 +17,7 @@ from matplotlib.ticker import MaxNLocator
 
 from pushreduce.research.sweep import figure_style
 from pushreduce.research.sweep.plan import Plan, Run
-from pushreduce.research.sweep.results import DIVERGED, FINISHED, metrics_of, records_of, status_of
+from pushreduce.research.sweep.results import DIVERGED, Records, metrics_of, status_of
 from pushreduce.research.sweep.target_figure import draw_time_to_target
 from pushreduce.research.training.reporting.metrics import Record
 from pushreduce.research.training.reporting.summary import during_training
@@ -42,9 +42,8 @@ class _Chart(NamedTuple):
     """The rows of a curve against which it is drawn, side by side."""
 
 
-def draw_curves(plan: Plan, headline: Metric) -> None:
+def draw_curves(plan: Plan, headline: Metric, records: Records) -> None:
     """Writes all figures of a sweep as PDF and PNG. It removes a figure that has no curve."""
-    records = {run: records_of(run) for run in plan.runs if status_of(run) == FINISHED}
     for chart in _charts(headline, metrics_of(plan), plan.target):
         figure_style.remove_figure(plan.folder, chart.name)
         curves = {run: curve for run, own in records.items() if (curve := _curve(own, chart.key)).size}

@@ -17,6 +17,7 @@ from pushreduce.research.training.reporting.summary import mean_distances, read_
 from pushreduce.workloads.workload_spec import Metric
 
 Row = Mapping[str, Any]
+Records = Mapping[Run, Sequence[Record]]
 FINISHED, DIVERGED, UNFINISHED = "finished", "diverged", "unfinished"
 _FROM_SUMMARY = (
     "validation_loss",
@@ -56,10 +57,17 @@ def status_of(run: Run) -> str:
     return DIVERGED if divergence.marker_of(run.path).exists() else UNFINISHED
 
 
-def records_of(run: Run) -> list[Record]:
-    """Returns the records that describe the whole job, which are the evaluations and the pooled steps."""
-    records = read_records(run.path / "metrics.rank0.jsonl")
-    return [record for record in records if record["kind"] in ("evaluation", "pooled")]
+def records_of(plan: Plan) -> Records:
+    """Returns each finished run's records that describe the whole job: the evaluations and the pooled steps."""
+    return {
+        run: [
+            record
+            for record in read_records(run.path / "metrics.rank0.jsonl")
+            if record["kind"] in ("evaluation", "pooled")
+        ]
+        for run in plan.runs
+        if status_of(run) == FINISHED
+    }
 
 
 def metrics_of(plan: Plan) -> list[Metric]:
@@ -69,7 +77,7 @@ def metrics_of(plan: Plan) -> list[Metric]:
     return list({metric.name: metric for metadata in declared for metric in metadata.metrics}.values())
 
 
-def rows_of(plan: Plan) -> list[Row]:
+def rows_of(plan: Plan, records: Records) -> list[Row]:
     """Returns each run's name, status, options, used settings and results.
 
     Every option that any run gives has a column. A run that does not give it shows the value that it has used, unless
@@ -79,13 +87,15 @@ def rows_of(plan: Plan) -> list[Row]:
     rows: list[Row] = []
     for run in plan.runs:
         status = status_of(run)
+        if status == FINISHED and run not in records:  # Another sweep has finished it just now.
+            status = UNFINISHED
         first = {"group": run.group, "variant": run.variant, "seed": run.seed, "status": status}
         first |= {"num_ranks": run.num_ranks}
         if run.cluster is not None:
             first |= {"ranks_per_host": run.ranks_per_host, "cluster": run.cluster.name}
         if run.straggler_slowness is not None:
             first["straggler_slowness"] = run.straggler_slowness
-        results = _results(run, plan) if status == FINISHED else {}
+        results = _results(run, plan, records[run]) if run in records else {}
         used = read_settings(run.path) if (run.path / "settings.yaml").exists() else {}
         given = values_of(run.options)
         options = {}
@@ -99,8 +109,7 @@ def rows_of(plan: Plan) -> list[Row]:
     return rows
 
 
-def _results(run: Run, plan: Plan) -> dict[str, Any]:
-    records = records_of(run)
+def _results(run: Run, plan: Plan, records: Sequence[Record]) -> dict[str, Any]:
     # The summaries of earlier releases have averaged over other evaluations.
     distances = mean_distances([record for record in records if record["kind"] == "evaluation"])
     summary = read_summary(run.path) | distances
