@@ -59,7 +59,7 @@ def _judge(run_dir: Path, algorithm: str | None, data_files: Mapping[str, str | 
     if not run_dir.is_dir():
         raise ValueError(f"{run_dir} is not a directory: give the directory of a run made with --trace")
     # These import torch, which takes seconds that --help should not wait for.
-    from pushreduce.research.simulation.replay import read_num_ranks, read_workers, replay_run
+    from pushreduce.research.simulation.replay import read_traces, replay_run, workers_in
 
     name = None if algorithm is None else algorithms.register_named_by_user(algorithm)
     settings = load(run_dir / "settings.yaml")
@@ -78,14 +78,15 @@ def _judge(run_dir: Path, algorithm: str | None, data_files: Mapping[str, str | 
     dtype = settings.training.dtype
     if dtype not in TOLERANCES:
         raise ValueError(f"{dtype} is too coarse to tell a bug from rounding: trace with --dtype float64")
-    size = read_num_ranks(run_dir)
+    traces = read_traces(run_dir)
+    size = len(traces)
     tolerance = TOLERANCES[dtype]
-    workers = read_workers(run_dir, size) if settings.has_host_workers else None
+    workers = workers_in(traces) if settings.has_host_workers else None
     build = workload_of_rank(
         settings.data, settings.of_workload, seed=settings.seed, size=size, worker_of_rank=workers
     )
     workloads = [build(rank) for rank in range(size)]
-    differences = replay_run(run_dir, settings, workloads)
+    differences = replay_run(run_dir, traces, settings, workloads)
     print("rank   steps   largest difference   relative")
     for difference in differences:
         print(

@@ -63,11 +63,14 @@ class Difference:
     """`absolute` divided by the largest magnitude among the oracle's parameters."""
 
 
-def replay_run(run_dir: Path, settings: Settings, workloads: Sequence[Workload]) -> list[Difference]:
+def replay_run(
+    run_dir: Path, traces: Sequence[Sequence[Event]], settings: Settings, workloads: Sequence[Workload]
+) -> list[Difference]:
     """Replays the trace in `run_dir` and returns one difference per rank.
 
     Args:
         run_dir: The directory of a run that was traced from its first step, without being resumed.
+        traces: The result of `read_traces`.
         settings: The settings of the run.
         workloads: The workload of each rank, built as in the run.
 
@@ -79,7 +82,6 @@ def replay_run(run_dir: Path, settings: Settings, workloads: Sequence[Workload])
     num_parameters = sum(
         parameter.numel() for parameter in workloads[0].build_model().parameters() if parameter.requires_grad
     )
-    traces = [read_trace(run_dir, rank, size) for rank in range(size)]
     initial = read_vector(run_dir / "trace.initial.pt", num_parameters)
     finals = [read_vector(run_dir / f"trace.final.rank{rank}.pt", num_parameters) for rank in range(size)]
     return replay_recording(
@@ -92,11 +94,11 @@ def replay_run(run_dir: Path, settings: Settings, workloads: Sequence[Workload])
     )
 
 
-def read_workers(run_dir: Path, size: int) -> list[int]:
-    """Returns the worker of each of a traced run's `size` ranks. It raises the errors of `replay_run`."""
-    workers = _ranks_of_workers([read_trace(run_dir, rank, size) for rank in range(size)])
+def workers_in(traces: Sequence[Sequence[Event]]) -> list[int]:
+    """Returns the worker of each rank. Raises ValueError if the traces disagree about them."""
+    workers = _ranks_of_workers(traces)
     worker_of_rank = {rank: worker for worker, ranks in enumerate(workers) for rank in ranks}
-    return [worker_of_rank[rank] for rank in range(size)]
+    return [worker_of_rank[rank] for rank in range(len(traces))]
 
 
 def replay_recording(
@@ -126,7 +128,7 @@ def replay_recording(
     replay = algorithms.load(spec.oracle)
     rule = build_rule(optimizer, gradient.parameters)
     expected = replay(recording.initial, events, gradient, rule, settings, seed=seed)
-    worker_of_rank = {rank: worker for worker, ranks in enumerate(workers) for rank in ranks}
+    worker_of_rank = workers_in(recording.traces)
     differences = []
     for rank, final in enumerate(recording.finals):
         worker = worker_of_rank[rank]
@@ -247,18 +249,24 @@ class _Gradient:
         return total / sum(batch.num_samples for batch in batches)
 
 
-def read_num_ranks(run_dir: Path) -> int:
-    """Returns the number of ranks of the run, as recorded in rank 0's trace."""
-    return int(_read_events(run_dir / "trace.rank0.jsonl")[0].get("size", 0))
+def read_traces(run_dir: Path) -> list[list[Event]]:
+    """Returns each rank's events after its start event. That of rank 0 gives the number of ranks.
 
-
-def read_trace(run_dir: Path, rank: int, size: int) -> list[Event]:
-    """Returns a rank's events after the first one, which must be its start event."""
-    path = run_dir / f"trace.rank{rank}.jsonl"
-    start, *events = _read_events(path)
-    if start != {"event": "start", "rank": rank, "size": size}:
-        raise ValueError(f"{path} begins with {start}, not with the start event of rank {rank} of {size}")
-    return events
+    Raises:
+        ValueError: A trace is damaged, or belongs to another run.
+        OSError: A trace is missing.
+    """
+    traces: list[list[Event]] = []
+    size = 1
+    while (rank := len(traces)) < size:
+        path = run_dir / f"trace.rank{rank}.jsonl"
+        start, *events = _read_events(path)
+        if rank == 0:
+            size = max(int(start.get("size", 1)), 1)
+        if start != {"event": "start", "rank": rank, "size": size}:
+            raise ValueError(f"{path} begins with {start}, not with the start event of rank {rank} of {size}")
+        traces.append(events)
+    return traces
 
 
 def _read_events(path: Path) -> list[Event]:
