@@ -52,6 +52,7 @@ def test_a_run_resumes_as_it_did_in_its_own_release(release: str, name: str, run
     assert simulate("--", "--run-dir", folder, "--resume", "--no-trace", "--epochs", 2) == 0
 
     assert "resumed at epoch 1." in (folder / "log.txt").read_text()
+    assert read_summary(folder)["was_resumed"]
     assert checkpoints.items() <= contents(folder / "checkpoints").items()
     resumed = [each for each in read_records(folder / "metrics.rank0.jsonl") if each["kind"] == "step"]
     assert resumed[: len(steps)] == steps
@@ -125,7 +126,7 @@ def test_all_runs_are_compared_and_drawn_without_being_changed(
 def test_settings_and_records_are_read_whole(release: str, runs_of) -> None:
     folder = runs_of(release) / "sgp"
     settings = load(folder / "settings.yaml")
-    assert (settings.of_algorithm.wire_dtype, settings.of_workload.num_synthetic_samples) == ("bfloat16", 64)
+    assert (settings.of_algorithm.compression, settings.of_workload.num_synthetic_samples) == ("bfloat16", 64)
     stored = json.loads((folder / "summary.json").read_text())
     assert stored.items() <= read_summary(folder).items()
     first, second = (read_records(folder / f"metrics.rank{rank}.jsonl") for rank in range(2))

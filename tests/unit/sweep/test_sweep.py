@@ -8,6 +8,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -259,6 +260,15 @@ def test_a_run_that_was_resumed_by_hand_with_other_options_is_refused(folder, ca
     assert "own settings.yaml is not the same" in call(SIMULATED)
 
 
+def test_a_run_that_was_started_with_wire_dtype_counts_as_unchanged(folder, call, trained):
+    text = "cluster: c.yaml\noptions: --compression bfloat16"
+    assert call(text) == ""
+    record = folder / "runs/s/default-seed0.json"
+    record.write_text(record.read_text().replace("--compression", "--wire-dtype"))
+    assert call(text) == ""
+    assert len(trained()) == 1
+
+
 def test_a_file_that_is_edited_during_the_sweep_stops_it(folder, call, trained, monkeypatch):
     editing = FAKE_TRAINER + "import os; os.utime('c.yaml', (1, 1))"
     monkeypatch.setattr(processes, "_PROGRAM", [sys.executable, "-S", "-c", editing])
@@ -340,6 +350,13 @@ def test_only_a_simulated_run_starts_again_and_a_resumed_one_is_marked(folder, c
     assert ("| 1 (1 resumed) |" in (folder / "runs/s/results.md").read_text()) == is_kept
 
 
+def test_the_summary_says_whether_a_run_was_resumed(folder, call, trained, monkeypatch):
+    resumed = FAKE_TRAINER.replace("summary = {", 'summary = {"was_resumed": True, ')
+    monkeypatch.setattr(processes, "_PROGRAM", [sys.executable, "-S", "-c", resumed])
+    assert call(SIMULATED) == ""
+    assert rows_in(folder)[0]["was_resumed"] == "True"
+
+
 def test_a_run_that_another_job_trains_is_not_deleted(folder, call, trained):
     assert "has failed" in call(SIMULATED + "variants: {a: --trace}")
     run = folder / "runs/s/a-seed0"
@@ -350,6 +367,22 @@ def test_a_run_that_another_job_trains_is_not_deleted(folder, call, trained):
         assert "in use by another job" in call(SIMULATED + "variants: {a: --trace}")
         other.communicate(b"\n")
     assert (run / "settings.yaml").exists()
+
+
+def test_a_discarded_run_is_gone_before_its_lock_is_released(folder, monkeypatch):
+    (run,) = plan_of(SIMULATED, folder).runs
+    run.path.mkdir(parents=True)
+    existed_at_release = []
+
+    @contextmanager
+    def acquire(*_):
+        yield
+        existed_at_release.append(run.path.exists())
+
+    monkeypatch.setattr(processes.run_lock, "acquire", acquire)
+    processes.discard(run)
+    assert existed_at_release == [False]
+    assert not list(run.path.parent.iterdir())
 
 
 def points_of(draw) -> list:
