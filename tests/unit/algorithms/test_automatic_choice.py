@@ -7,11 +7,10 @@ from dataclasses import replace
 
 import pytest
 import torch
-from choices_of_auto import CHOICES
 from torch import nn
 
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE, all_streaming, streaming
-from pushreduce.algorithms.auto.choice import Choice, Chooser
+from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.algorithms.auto.facts import Job
 from pushreduce.algorithms.auto.measurement import Link, measure_link
 from pushreduce.algorithms.auto.options import decide
@@ -506,32 +505,6 @@ def test_a_loaded_state_keeps_its_choice_under_auto_and_resumes_exactly(family):
         assert torch.equal(resumed, expected)
 
 
-@pytest.fixture
-def released_choice_for_muon(monkeypatch):
-    monkeypatch.setattr(
-        Chooser, "choose", lambda *_, **__: Choice(CHOICES["muon"][0], "streaming chose `--algorithm lasgd`")
-    )
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("released_choice_for_muon")
-def test_a_choice_for_few_workers_warns_when_its_state_is_loaded_on_many():
-    def save(communicator):
-        model, optimizer = wrapped(communicator, "muon")
-        train(communicator, model, optimizer, range(NUM_TIMED_STEPS + 1), 1.0)
-        with optimizer.consensus():
-            return copy.deepcopy(optimizer.state_dict())
-
-    def resume(communicator):
-        _, optimizer = wrapped(communicator, "muon", "auto")
-        optimizer.load_state_dict(copy.deepcopy(state))
-        return optimizer.name
-
-    state = cluster(2.5).run(save)[0]
-    with pytest.warns(UserWarning, match="suits at most 4 workers, and may end at a much higher loss with 5"):
-        assert cluster(2.5, num_hosts=5).run(resume) == ["lasgd"] * 5
-
-
 def test_settings_of_an_algorithm_are_refused():
     with pytest.raises(SettingsError, match="streaming chooses its own settings: remove --compression"):
         parse(["--algorithm", "streaming", "--compression", "2bit"])
@@ -549,26 +522,6 @@ def without_signals(monkeypatch):
         "pushreduce.research.simulation.simulated_run.stop_signals.install_signal_flag",
         lambda *_: lambda: None,
     )
-
-
-@pytest.mark.usefixtures("without_signals", "released_choice_for_muon")
-@pytest.mark.slow
-def test_a_run_with_a_choice_for_few_workers_warns_when_it_resumes_on_many(tmp_path):
-    command = (
-        "--dataset synthetic --model mlp --image-size 4 --num-synthetic-samples 80 --batch-size-per-rank 4 "
-        "--optimizer muon --algorithm streaming --emulated-step-seconds 1 --no-background-checkpoints --auto-resume "
-        f"--warmup-epochs 0 --run-dir {tmp_path / 'run'}"
-    )
-
-    def log_after(epochs, num_hosts, link_bits_per_second):
-        model = ClusterModel(num_hosts, link_bits_per_second, latency_seconds=1e-3, step_seconds=1.0)
-        train_simulated(parse(f"{command} --epochs {epochs}".split()), model)
-        return (tmp_path / "run" / "log.txt").read_text()
-
-    first = log_after(1, 2, 5e4)
-    assert "streaming chose `--algorithm lasgd" in first
-    assert "suits at most" not in first
-    assert "suits at most 4 workers, and may end at a much higher loss with 5" in log_after(2, 5, 5e4)
 
 
 @pytest.mark.slow

@@ -207,26 +207,3 @@ def relative_steps(candidate: Candidate, num_workers: int, speed_ratio: float = 
     rounding_factor = 1.05 if candidate.compression.startswith("2bit") else 1.0
     # The divisor lets all-reduce SGD win as long as it waits for at most `MAX_BLOCKED_SHARE` of the time.
     return rounding_factor * math.pow(relative_age, exponent) / (1 - MAX_BLOCKED_SHARE)
-
-
-_MUON_ON_FEW = Candidate("lasgd", {"staleness": 1, "compression": "2bit:hadamard"})
-"""The choice of release 0.2.0 for Muon on at most `_FEW` workers. A resumed run may still have it."""
-_FEW = 4
-
-
-def too_many_workers(family: str, algorithm: str, settings: Mapping[str, Any], num_workers: int) -> str:
-    """Returns a warning if a run uses `_MUON_ON_FEW` with more workers than that suits, or else "".
-
-    Args:
-        family: the optimizer, as a value of --optimizer.
-        settings: the algorithm's settings, under the names that the candidates use.
-    """
-    is_muon_with_lasgd = (family, algorithm) == ("muon", "lasgd")
-    # `<=` tests for a subset, so the run may have further settings.
-    uses_muon_on_few = is_muon_with_lasgd and _MUON_ON_FEW.settings.items() <= settings.items()
-    if not uses_muon_on_few or num_workers <= _FEW:
-        return ""
-    return (
-        f"with this optimizer, `{_MUON_ON_FEW.options}` suits at most {_FEW} workers, and may end at a much higher "
-        f"loss with {num_workers}: use fewer workers, or start a new run with auto"
-    )

@@ -7,21 +7,19 @@ each of these names, a choice in a loaded state continues as if the user had nam
 from __future__ import annotations
 
 import textwrap
-import warnings
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
-from pushreduce.algorithms.auto.candidates import WHITENED, Candidate, too_many_workers
+from pushreduce.algorithms.auto.candidates import WHITENED, Candidate
 from pushreduce.algorithms.auto.choice import Choice
 from pushreduce.algorithms.auto.explanation import since_resuming
 from pushreduce.algorithms.auto.facts import Job, Pace
 from pushreduce.algorithms.auto.joining_choice import first_choice
 from pushreduce.algorithms.base.initial_model import keeping
 from pushreduce.algorithms.base.shares import Shares
-from pushreduce.algorithms.components.combined_optimizer import parts_of
 from pushreduce.algorithms.worker.coordinator import without_autograd
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
@@ -149,11 +147,6 @@ class AutomaticChoice:
         if any(choice[0] != saved.algorithm or choice[1] != saved.settings for choice in loaded):
             raise UsageError("the ranks have loaded states with different choices: load those of one run")
         self._adopt(worker, saved, "the loaded state keeps its choice: ", trained)
-        is_muon = any("Muon" in type(part).__name__ for part in parts_of(self._optimizer))
-        ranks = self._communicator
-        warning = too_many_workers("muon" if is_muon else "", saved.algorithm, saved.settings, ranks.size)
-        if warning and ranks.rank == 0:
-            warnings.warn(warning, stacklevel=1)
 
     def _announce(self, worker: GuardedWorker, choice: Choice, when: str = "") -> None:
         """Prints a choice and switches the drained worker to it. It is collective."""

@@ -18,7 +18,6 @@ from typing import Any
 from tqdm import tqdm
 
 from pushreduce import algorithms
-from pushreduce.algorithms.auto.candidates import too_many_workers
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.worker.gossip_facts import describe_graph_of, gossip_of
 from pushreduce.algorithms.worker.join_facts import memory_model_sizes
@@ -153,7 +152,6 @@ def announce(settings: Settings, run: Run, environment: list[dict[str, Any]]) ->
             logger.info("%s", line)
     for line in (
         *learning_warnings(run),
-        *_worker_warnings(run),
         *emulated_host_notes(settings, environment),
     ):
         logger.warning(line)
@@ -193,18 +191,6 @@ def _origin_of_rate(run: Run) -> str:
     if (num_ranks := own.lr_scaling_ranks or size) < size:
         return f", which is --base-lr scaled to {num_ranks} of the {size} ranks (--lr-scaling-ranks)"
     return ", which is --base-lr scaled to the batches of all ranks"
-
-
-def _worker_warnings(run: Run) -> list[str]:
-    """Returns a warning if the settings were chosen for fewer workers, as after a resume on more hosts."""
-    settings = run.settings
-    if (own := settings.of_algorithm) is None:
-        return []
-    values = dict(leaves(own)) | {alias.shared.name: getattr(own, alias.setting) for alias in own.ALIASES}
-    warning = too_many_workers(
-        settings.optimizer.optimizer, settings.algorithm, values, run.algorithm.communicator.size
-    )
-    return [f"warning: {warning}"] if warning else []
 
 
 def options_by_default(settings: Settings, num_workers: int) -> list[str]:
