@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-from collections import defaultdict
 
 import numpy as np
 import pytest
@@ -12,8 +11,8 @@ from perceptron import SETTINGS, final, loss, network, train, values, with_setti
 from torch import nn
 
 from pushreduce.algorithms.auto.choice import Chooser
-from pushreduce.algorithms.auto.measurement import Link
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.compression.link_probe import Link
 from pushreduce.optimizer.optimizer import DistributedOptimizer
 
 
@@ -195,12 +194,11 @@ def test_one_of_two_optimizers_gains_a_group(is_list):
 
 @pytest.mark.slow
 def test_streaming_chooses_again_for_the_larger_model_and_resumes_with_that_choice(monkeypatch):
-    choose, link = Chooser.choose, Link(0.0, defaultdict(lambda: 0.1))
+    choose, link = Chooser.choose, Link(0.0, 0.1)
     monkeypatch.setattr(
         Chooser, "choose", lambda self, name, _, others: choose(self, name, [1.0, 1.0], others)
     )
-    monkeypatch.setattr("pushreduce.algorithms.auto.choice.measure_arithmetic", lambda *_: 0.0)
-    monkeypatch.setattr("pushreduce.algorithms.auto.choice.measure_link", lambda *_, **__: link)
+    monkeypatch.setattr("pushreduce.algorithms.auto.choice.measure_link_in", lambda *_: link)
 
     def wrap(communicator):
         model = network().requires_grad_(False)

@@ -11,7 +11,7 @@ from pushreduce.communication.interface.averaging import Averaging
 from pushreduce.communication.interface.handles import Handle
 from pushreduce.compression.bucket_messages import Wait
 
-_FIRST_ELEMENTS = 1 << 12
+_FIRST_ELEMENTS = 1 << 10
 MAX_ELEMENTS = 1 << 22
 _MAX_GROWTH = 16
 _ENOUGH_SECONDS = 0.1
@@ -25,6 +25,10 @@ class Link(NamedTuple):
 
     latency_seconds: float
     seconds_per_element: float
+
+    def average_seconds(self, num_elements: float) -> float:
+        """Returns the time to average a message of this size."""
+        return self.latency_seconds + num_elements * self.seconds_per_element
 
 
 def gather_async(communicator: Averaging, own: Sequence[float], name: str) -> Handle:

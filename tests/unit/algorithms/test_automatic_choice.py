@@ -9,21 +9,22 @@ import pytest
 import torch
 from torch import nn
 
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE, all_streaming, streaming
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, streaming
 from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.algorithms.auto.facts import Job
-from pushreduce.algorithms.auto.measurement import Link, measure_link
-from pushreduce.algorithms.auto.options import decide
+from pushreduce.algorithms.auto.measurement import measure_link, measure_link_in
 from pushreduce.algorithms.components.combined_optimizer import CombinedOptimizer
-from pushreduce.algorithms.worker.trial_steps import TrialSteps, choose_by_trial
+from pushreduce.communication.interface.staging import Staging
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.compression.link_probe import Link
 from pushreduce.optimizer.keywords import settings_of
 from pushreduce.optimizer.optimizer import DistributedOptimizer
 from pushreduce.optimizer.speed.step_clock import NUM_TIMED_STEPS
 from pushreduce.research.simulation.planning import recommended_candidate
 from pushreduce.research.simulation.simulated_run import train_simulated
+from pushreduce.research.training.compute.trial_steps import time_trial_step
 from pushreduce.research.training.settings.command_line import parse, with_algorithm
 from pushreduce.research.training.settings.run import load
 from pushreduce.settings.section import SettingsError
@@ -38,6 +39,7 @@ OPTIMIZERS = {
         [torch.optim.Muon(model[:-1].parameters()), torch.optim.AdamW(model[-1].parameters())]
     ),
 }
+CPU = torch.device("cpu")
 FIRST = streaming(4, 1, 4, False)
 
 
@@ -79,14 +81,15 @@ def choice_of(make_optimizer, bits, make_model=network, **hosts):
 @pytest.mark.parametrize("latency_seconds", [1e-4, 0.025])
 def test_the_measured_link_predicts_an_average_of_the_whole_model(latency_seconds):
     def body(communicator):
-        link = measure_link(communicator, 20 * NUM_PARAMETERS, torch.device("cpu"), ["2bit"])
+        link = measure_link(communicator, 20 * NUM_PARAMETERS, CPU)
+        in_2_bits = measure_link_in(2, communicator, link, 20 * NUM_PARAMETERS, Staging(CPU))
         start = communicator.clock.now()
         communicator.average(torch.ones(20 * NUM_PARAMETERS), "whole")
-        return link, communicator.clock.now() - start
+        return link, in_2_bits, communicator.clock.now() - start
 
-    link, seconds = cluster(20.0, latency_seconds).run(body)[0]
+    link, in_2_bits, seconds = cluster(20.0, latency_seconds).run(body)[0]
     assert link.average_seconds(20 * NUM_PARAMETERS) == pytest.approx(seconds, rel=0.1)
-    assert link.average_seconds(20 * NUM_PARAMETERS, "2bit") == pytest.approx(seconds * 2.125 / 32, rel=0.15)
+    assert in_2_bits.average_seconds(20 * NUM_PARAMETERS) == pytest.approx(seconds * 2.125 / 32, rel=0.15)
 
 
 class BehindTokenBucket:
@@ -98,6 +101,7 @@ class BehindTokenBucket:
 
     def __init__(self):
         self.clock = self
+        self.size = 1
         self._seconds = 1.0
         self._bucket_empty_at = 0.0
 
@@ -118,8 +122,9 @@ class BehindTokenBucket:
 
 
 def test_a_burst_after_a_pause_is_not_taken_for_the_links_rate():
-    link = measure_link(BehindTokenBucket(), 10**6, torch.device("cpu"), [])
-    bytes_per_second = 4 / link.seconds_per_element["none"]
+    misled_probe = Link(BehindTokenBucket.LATENCY_SECONDS, 4 / (1.2 * BehindTokenBucket.BYTES_PER_SECOND))
+    link = measure_link_in(32, BehindTokenBucket(), misled_probe, 10**6, Staging(CPU))
+    bytes_per_second = 4 / link.seconds_per_element
     # The bucket still fills during one latency, which is up to 6 % of the timed average.
     assert bytes_per_second == pytest.approx(BehindTokenBucket.BYTES_PER_SECOND, rel=0.065)
 
@@ -132,11 +137,7 @@ def test_slower_links_get_lossier_candidates(family):
     assert slower.candidate.compression == hopeless.candidate.compression == "2bit:hadamard"
     assert slower.candidate.period in (9, 10)
     assert hopeless.candidate.period == 24
-    assert re.fullmatch(
-        r"you get a different model .*\nstreaming chose `.*`, "
-        r"because an all-reduce takes 12\.\d s and a step takes 1\.00 s, .*",
-        slow.reason,
-    )
+    assert re.search(r"in 4 bits takes 1\.\d+ s and a step takes 1\.00 s", slow.reason)
     assert re.search(r"waits [67]\d % of the time", hopeless.reason)
 
 
@@ -147,16 +148,18 @@ def test_the_reason_names_the_limit_of_what_was_tried(num_hosts, is_validated):
     assert ("at most 8 workers" not in reason) == is_validated
 
 
-@pytest.mark.parametrize(
-    ("latency_seconds", "arithmetic_seconds", "expected"),
-    [(0.0, 0.0, (4, 1)), (1.5, 0.0, (6, 2)), (2.5, 0.0, (9, 3)), (0.0, 1.1, (4, 1))],
-)
-def test_latency_raises_the_staleness_but_arithmetic_not_the_period(
-    latency_seconds, arithmetic_seconds, expected
-):
-    link = Link(latency_seconds, {"none": 8.0, "4bit:hadamard": 1.0, "2bit:hadamard": 0.5})
-    decision = decide(link, all_streaming(), 1, 2, 1.0, arithmetic_seconds)
-    assert (decision.candidate, decision.blocked_share) == (streaming(*expected, 4, False), 0.0)
+@pytest.mark.parametrize(("link_bits", "bits"), [(20, 16), slow(10, 8), (5, 4), slow(4, 3)])
+def test_a_forecast_times_its_bits_once(link_bits, bits):
+    def body(communicator):
+        model = network()
+        chooser = Chooser(communicator, model, OPTIMIZERS["adam"](model))
+        choice = chooser.choose("forecast", [1.0, 1.0])
+        chosen_at = communicator.clock.now()
+        assert chooser.choose("forecast", [1.0, 1.0]).reason == choice.reason
+        assert communicator.clock.now() == chosen_at
+        return choice.candidate.bits
+
+    assert cluster(link_bits).run(body) == [bits] * 2
 
 
 @pytest.mark.slow
@@ -179,8 +182,8 @@ def test_the_plan_recommends_what_streaming_chooses_unless_the_link_is_fast(num_
     hosts, chosen = {"num_hosts": num_hosts, "latency_seconds": latency_seconds}, set()
     for bits in (1000, 120, 90, 10, 2.5, 1.5, 0.45, 0.03):
         planned = recommended_candidate(cluster_model(bits, **hosts), [4 * WIDTH**2] * NUM_LAYERS, num_hosts)
-        # On six hosts, the plan's time for so small a model is 14 % above the simulated one.
-        near = (choice_of(OPTIMIZERS["adam"], bits * share, **hosts).candidate for share in (1, 0.87))
+        # The timed message is small, so its time may be a few per cent off the plan's.
+        near = (choice_of(OPTIMIZERS["adam"], bits * share, **hosts).candidate for share in (1, 0.95))
         assert planned is ALL_REDUCE or planned in near, bits
         assert planned is not ALL_REDUCE or bits >= 90
         chosen.add(planned)
@@ -202,19 +205,15 @@ def test_ranks_with_different_optimizers_make_the_same_choice():
     assert cluster(2.5).run(body) == [FIRST] * 2
 
 
-@pytest.mark.parametrize(
-    ("bits", "seconds", "num_passes"), [(2.5, 2.0, 1), (0.25, 2.0, 2), (1000, 2.0, 1), (2.5, 0.5, 3)]
-)
-def test_a_trial_ends_after_one_long_pass_if_its_warm_up_cannot_change_the_choice(bits, seconds, num_passes):
+@pytest.mark.parametrize(("seconds", "num_passes"), [(2.0, 2), (0.5, 3)])
+def test_a_trial_leaves_out_the_warm_up_and_times_a_long_pass_only_once(seconds, num_passes):
     def body(communicator):
         model = network()
         passes = iter([lambda each=each: communicator.clock.sleep(each * seconds) for each in (1.9, 1, 1)])
-        job = communicator, model, OPTIMIZERS["adam"](model)
-        choice = choose_by_trial("streaming", Chooser(*job), *job, TrialSteps(passes))
-        return choice.candidate, 3 - len(list(passes))
+        timed = time_trial_step(communicator, model, OPTIMIZERS["adam"](model), passes, passes_per_step=4)
+        return timed, 3 - len(list(passes))
 
-    expected = choice_of(OPTIMIZERS["adam"], bits * seconds).candidate
-    assert cluster(bits).run(body) == [(expected, num_passes)] * 2
+    assert SimulatedCluster(2).run(body) == [(pytest.approx([4 * seconds] * 2), num_passes)] * 2
 
 
 def test_a_convolutional_network_gets_the_same_rule():
@@ -267,7 +266,7 @@ def test_ranks_that_compare_their_features_keep_the_same_weights(name):
     assert f"instead of using {name}, because the script gathers features from all ranks" in choice.warning
 
 
-@pytest.mark.parametrize("candidate", [FIRST, all_streaming(offload=True, outer="nesterov")[-1]])
+@pytest.mark.parametrize("candidate", [FIRST, streaming(24, 8, 2, True, outer="nesterov")])
 def test_the_options_and_the_keywords_of_a_candidate_are_the_same_settings(candidate):
     assert parse(candidate.options.split()).of_algorithm == settings_of(
         candidate.algorithm, candidate.settings

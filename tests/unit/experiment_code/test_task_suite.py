@@ -7,7 +7,7 @@ import pytest
 from experiments.slow_links.task_suite.plan import ALONE, DDP, FLEET, HERE, RULES, TASKS, WHITENED
 from experiments.slow_links.task_suite.report import STREAMING_RULES, read_outcomes
 from experiments.slow_links.task_suite.results import Comparison, mean_of, read_results
-from pushreduce.algorithms.auto.candidates import all_streaming
+from pushreduce.algorithms.auto.candidates import streaming
 from pushreduce.research.training.settings.command_line import parse
 
 
@@ -46,11 +46,15 @@ def test_every_rule_has_valid_options():
 
 
 def test_every_stored_run_has_the_current_options_of_its_rule():
-    of_streaming = [each.options for each in all_streaming(outer="whitened")]
-    of_fleet = [each.options for each in all_streaming(speed_ratio=4, outer="whitened")]
+    of_streaming = [
+        streaming(num_fragments * staleness, staleness, bits, False, outer="whitened").options
+        for staleness in range(1, 9)
+        for num_fragments in range(2, 24 // staleness + 1)
+        for bits in (4, 2)
+    ]
     for run, row in read_results(HERE).items():
         if run.rule == FLEET:
-            assert row["options"] in [f"{each} --pace own" for each in of_fleet], run
+            assert row["options"] in [f"{each} --pace own" for each in of_streaming], run
         elif rule := RULES.get(run.rule):
             assert row["options"] in (of_streaming if rule.options == WHITENED else [rule.options]), run
 

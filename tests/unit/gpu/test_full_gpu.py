@@ -18,12 +18,12 @@ from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.algorithms.auto.facts import Job
 from pushreduce.algorithms.base import differing
 from pushreduce.algorithms.worker.coordinator import coordinator_of
-from pushreduce.algorithms.worker.trial_steps import TrialSteps, choose_by_trial
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.compression.formats import quantised
 from pushreduce.optimizer.choice.automatic_choice import Takeover
 from pushreduce.optimizer.speed.meter import SpeedMeter
 from pushreduce.optimizer.speed.step_clock import StepClock
+from pushreduce.research.training.compute.trial_steps import time_trial_step
 
 NUM_MATRICES = 16
 NUM_WEIGHTS = 1 << 16
@@ -38,7 +38,6 @@ FAST_LINK = 0.01
 PIECES = (
     "algorithms.allreduce.algorithm._NUM_SAMPLED_ELEMENTS",
     "algorithms.auto.measurement._MAX_ELEMENTS",
-    "algorithms.auto.measurement._MAX_ELEMENTS_ON_CPU",
     "algorithms.base.differing._PIECE_WORDS",
     "algorithms.localsgd.replicas._PIECE_ELEMENTS",
     "algorithms.pipesgd.forecast._MIN_PORTION_ELEMENTS",
@@ -46,6 +45,7 @@ PIECES = (
     "communication.interface.flat._PIECE_ELEMENTS",
     "communication.interface.flat._STAGED_ELEMENTS",
     "communication.interface.staging._MIN_ELEMENTS",
+    "compression.link_probe.MAX_ELEMENTS",
 )
 EVEN = (1.0,) * 8
 # These are the activations of each step, relative to the largest. That comes only after the choice.
@@ -66,7 +66,6 @@ def cache_rotations(*_):
 def pieces_in_proportion(monkeypatch):
     for path in PIECES:
         monkeypatch.setattr(f"pushreduce.{path}", resolve_name(f"pushreduce.{path}") // 512)
-    monkeypatch.setattr("pushreduce.algorithms.auto.measurement._SAMPLE_COLUMNS", 256)
     # The cached factors must follow the size of the pieces, and must not outlast it.
     monkeypatch.setattr(differing, "_factors", differing._factors.__wrapped__)
     run_on_fake_gpus(SimulatedCluster(1), cache_rotations)
@@ -215,8 +214,10 @@ def test_the_trial_of_train_shows_whether_the_peaks_vary(sizes, expected):
             gpu.compute(STEP_SECONDS)
             run_pass(model, size * 0.9 * gpu.capacity)
 
-        trial = TrialSteps(partial(run, size) for size in sizes)
-        return pair_of(choose_by_trial("forecast", chooser, communicator, model, plain, trial).candidate)
+        passes = (partial(run, size) for size in sizes)
+        seconds_by_rank = time_trial_step(communicator, model, plain, passes, memory=chooser.memory)
+        chooser.measure(has_trained=True)
+        return pair_of(chooser.choose("forecast", seconds_by_rank).candidate)
 
     assert run_on_fake_gpus(two_hosts(SLOW_LINK), body, copy_seconds=0.0) == [pair_of(expected)] * 2
 

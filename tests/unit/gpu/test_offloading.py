@@ -22,13 +22,13 @@ WIDTH, NUM_LAYERS = 256, 8
 MODEL_BYTES = 4 * 2 * NUM_LAYERS * WIDTH**2
 PIECES = (
     "algorithms.auto.measurement._MAX_ELEMENTS",
-    "algorithms.auto.measurement._MAX_ELEMENTS_ON_CPU",
     "algorithms.localsgd.replicas._PIECE_ELEMENTS",
     "algorithms.streaming.whitening._BATCH_ELEMENTS",
     "communication.interface.flat._PIECE_ELEMENTS",
     "communication.interface.flat._STAGED_ELEMENTS",
     "communication.interface.compressed_average._MAX_CHUNK_ELEMENTS",
     "communication.interface.staging._MIN_ELEMENTS",
+    "compression.link_probe.MAX_ELEMENTS",
     "research.training.checkpointing.stored_once._PIECE_ELEMENTS",
     "research.training.reporting.update_size._MAX_SENT_ELEMENTS",
 )

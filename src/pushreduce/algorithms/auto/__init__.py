@@ -6,9 +6,9 @@ the fastest host is to train alone. `forecast` and `streaming` choose their sett
 | Module | Subject |
 | --- | --- |
 | `choice` | The entry point, `Chooser`, which measures a job and returns a `Choice` |
-| `measurement` | How the link and the arithmetic are timed |
+| `measurement` | How averages are timed |
 | `memory` | How much of a GPU's memory a job leaves free |
-| `facts` | The measurements and the description of the job, as plain data |
+| `facts` | The measurements and the description of the job |
 | `speeds` | How unequal the workers are |
 | `candidates` | The algorithms and settings that can be chosen |
 | `options` | The rules, which pick the settings from the facts |

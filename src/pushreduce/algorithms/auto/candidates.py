@@ -10,7 +10,6 @@ steps than a slow one. The period and the staleness of a candidate then count th
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache
@@ -19,16 +18,8 @@ from typing import Any
 from pushreduce.communication.interface.remedies import is_script_unchanged
 from pushreduce.settings.section import option
 
-MAX_BLOCKED_SHARE = 0.1
-"""Communication counts as hidden if workers are predicted to wait for at most this share of their time."""
-_PERIODS = (4, 5, 6, 8, 9, 10, 12, 15, 18, 20, 24)
-"""The periods that a streaming candidate may have. See `Candidate.period`."""
-_MIN_PERIOD = min(_PERIODS)
-"""The shortest period allowed, counted in steps of the fastest worker."""
-_SHORT_PERIODS = (2, 3)
-"""Further periods for workers at their own pace, where the fastest takes several steps for each of the slowest's."""
-_MIN_FRAGMENTS = 3
-"""The fewest fragments, if the period allows that many. The one in flight takes three times its size in memory."""
+MIN_PERIOD = 4
+"""The shortest period that `streaming` chooses, counted in steps of the fastest worker. See `Candidate.period`."""
 SCALED = "scaled"
 """The default outer step of `streaming`, which lengthens the mean change to that of one optimizer with all batches."""
 WHITENED = "whitened"
@@ -161,49 +152,9 @@ def only_worker(worker: int, staleness: int, *, offload: bool) -> Candidate:
     )
 
 
-def all_streaming(*, offload: bool = False, outer: str = SCALED, speed_ratio: float = 1.0) -> list[Candidate]:
-    """Returns the candidates for slow links, of which the first is the least lossy.
-
-    They combine each period that is long enough, each staleness that divides it and leaves enough fragments,
-    and each number of bits. The first has the shortest period, a staleness of 1 and the most bits.
-
-    Args:
-        speed_ratio: the speed of the fastest worker over that of the slowest, if each takes its own pace.
-    """
-    return [
-        streaming(period, staleness, bits, offload, outer=outer)
-        for period in (*_SHORT_PERIODS, *_PERIODS)
-        if period * speed_ratio >= _MIN_PERIOD
-        for staleness in range(1, max(period // _MIN_FRAGMENTS, 1) + 1)
-        if period % staleness == 0
-        for bits in _OUTER_STEPS[outer]
-    ]
-
-
 def is_lean(settings: Mapping[str, Any]) -> bool:
     """Returns whether the settings select the low-memory form of Local SGD, which alone allows `offload`.
 
     All results of `streaming` do, but the choice that an earlier release has stored for a run may not.
     """
     return settings.get("outer") in (SCALED, WHITENED) or bool(settings.get("low_memory"))
-
-
-def relative_steps(candidate: Candidate, num_workers: int, speed_ratio: float = 1.0) -> float:
-    """Returns the number of steps that a candidate is assumed to need, as a multiple of all-reduce SGD's.
-
-    This is the price that `streaming` puts on sending less, and not a prediction for any one task. It grows with the
-    time until the other workers see a step, and with the share of the progress that comes from them.
-
-    Args:
-        speed_ratio: the steps that the fastest worker takes for each step of the slowest.
-    """
-    if candidate is ALL_REDUCE:
-        return 1.0
-    # A step waits for about half a period until its fragment leaves, and is then in flight for the staleness.
-    # This age is scaled so that it is 1 for `_MIN_PERIOD`, a staleness of 1 and equal speeds.
-    relative_age = (speed_ratio * (candidate.period + 2 * candidate.staleness) - 2) / _MIN_PERIOD
-    # The age counts more with more workers: the exponent is 0.1 for 2, 0.2 for 4, and 0.3 for 8 or more.
-    exponent = 0.1 * min(math.log2(num_workers), 3)
-    rounding_factor = 1.05 if candidate.compression.startswith("2bit") else 1.0
-    # The divisor lets all-reduce SGD win as long as it waits for at most `MAX_BLOCKED_SHARE` of the time.
-    return rounding_factor * math.pow(relative_age, exponent) / (1 - MAX_BLOCKED_SHARE)

@@ -14,6 +14,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import psutil
@@ -23,11 +24,11 @@ from torch import nn
 from pushreduce import algorithms, torch_private
 from pushreduce.algorithms.auto.candidates import (
     ALL_REDUCE,
+    FORECAST,
     FORMATS,
     SCALED,
     SYNCHRONOUS,
     Candidate,
-    all_streaming,
     is_lean,
 )
 from pushreduce.algorithms.auto.explanation import (
@@ -39,16 +40,14 @@ from pushreduce.algorithms.auto.explanation import (
 )
 from pushreduce.algorithms.auto.facts import Facts, Job, Pace
 from pushreduce.algorithms.auto.measurement import (
-    Link,
     measure_arithmetic,
-    measure_copy,
     measure_link,
-    measure_links_of_hosts,
+    measure_link_in,
     measure_within_hosts,
     obstacle_within_hosts,
 )
 from pushreduce.algorithms.auto.memory import FOR_FORECAST, FOR_LOCAL_STEPS, UNLIMITED, Copies, MemoryWatch
-from pushreduce.algorithms.auto.options import Option, forecast_option, one_host_option, streaming_option
+from pushreduce.algorithms.auto.options import forecast_bits, one_host_option, streaming_option
 from pushreduce.algorithms.auto.speeds import EQUAL
 from pushreduce.algorithms.base.group import group_of
 from pushreduce.algorithms.base.shares import StepTime
@@ -57,7 +56,9 @@ from pushreduce.algorithms.pipesgd.forecast import irreversible_part
 from pushreduce.communication.interface.communicator import Communicator, HostSplit
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.remedies import remedy
+from pushreduce.communication.interface.staging import Staging
 from pushreduce.communication.runtime.accounting import account_of
+from pushreduce.compression.link_probe import Link
 
 _MAX_FAST_RATIO = 1.5
 """A worker keeps up with the fastest if its steps take at most this many times as long."""
@@ -88,7 +89,7 @@ class Choice:
     warning: str = ""
     """A warning that the fastest host alone would probably reach the same loss sooner, or ""."""
     link: Link | None = field(default=None, compare=False)
-    """The measured link, if there are several workers."""
+    """The times of a float32 average, if there are several workers."""
     num_fast_ranks: int | None = None
     """The number of ranks that keep up with the fastest at their own pace. It is None unless some fall behind."""
     seconds_by_rank: Sequence[float] = field(default=(), compare=False)
@@ -103,9 +104,10 @@ def synchronous(communicator: Communicator) -> Candidate:
 class Chooser:
     """Measures a job, and chooses settings for it. Every rank has one, and uses it in this order:
 
-    1. The constructor inspects the model, the optimizer and the hosts, and times the link. It is collective.
+    1. The constructor inspects the model, the optimizer and the hosts, and probes the link. It is collective.
     2. The caller sets `job`.
-    3. `choose` returns the choice for given step times. It does not communicate, and may be called repeatedly.
+    3. `choose` returns the choice for given step times. It is collective, because it times an average in
+       each width that it has not needed before.
 
     Two collective methods bring the measurements up to date: `measure` once a step has shown how much memory is left,
     and `measure_new_model` if other parameters have become trainable.
@@ -149,7 +151,9 @@ class Chooser:
         self.obstacle_to_forecast = ""
         """The reason why some rank cannot use a forecast, or ""."""
         self._link: Link | None = None
-        """The measured link. It stays None if there is only one worker or no trainable parameter."""
+        """The times of a float32 average. It stays None if there is only one worker or no trainable parameter."""
+        self._timed_links: dict[tuple[int, bool, bool], Link] = {}
+        """The results of `_link_in`, by its arguments."""
         self._offloads = False
         self.room = UNLIMITED
         """The memory that every GPU had free at the last measurement. It is unlimited if no rank uses a GPU."""
@@ -171,9 +175,9 @@ class Chooser:
 
     @property
     def seconds_in_4_bits(self) -> float:
-        """The time to average all gradients in 4 bits, or 0 if there is only one worker."""
+        """The least time to average all gradients in 4 bits, or 0 if there is only one worker."""
         num_elements = sum(parameter.numel() for parameter in self._parameters)
-        return self._link.average_seconds(num_elements, FORMATS[4]) if self._link else 0.0
+        return self._link.average_seconds(num_elements * 4 / 32) if self._link else 0.0
 
     @property
     def _device(self) -> torch.device:
@@ -215,6 +219,7 @@ class Chooser:
         self.memory = memory or MemoryWatch(self._parameters, self._optimizer)
         """The watch on this rank's GPU, to which the caller reports the steps."""
         self._link = None
+        self._timed_links.clear()
         self._lasting_obstacle = ""
         """A reason why hosts cannot be workers that, unlike a lack of GPU memory, `measure` does not check again."""
         self._host_seconds_per_element = 0.0
@@ -229,8 +234,8 @@ class Chooser:
     def measure(self, *, has_trained: bool, held: float = 0.0) -> None:
         """Finds out which algorithms the memory and the optimizer allow. It is collective.
 
-        It decides whether hosts are workers and whether to offload, and times the link if either has changed or the
-        link has not been timed yet. It does nothing if there is only one worker or no trainable parameter.
+        It decides whether hosts are workers and whether to offload, and probes the link the first time. It does
+        nothing if there is only one worker or no trainable parameter.
 
         Args:
             has_trained: whether the peak memory so far includes a step. Otherwise only a small model is sure to fit.
@@ -250,44 +255,30 @@ class Chooser:
         self._obstacle = self._lasting_obstacle
         if self._split is not None and room.in_passes < 1:
             self._obstacle = "a GPU has no room for the sum of its host's gradients"
-        hosts = None if self._obstacle else self._split
-        for_sum = 0 if hosts is None else 1  # This copy holds the sum of the host's gradients.
-        offloads = not Copies(room.in_passes - for_sum, room.in_update - for_sum).holds(FOR_LOCAL_STEPS)
-        if self._link is not None and (hosts, offloads) == (self._hosts, self._offloads):
-            return
-        self._hosts = hosts
-        self._offloads = offloads
-        self._time_link()
+        self._hosts = None if self._obstacle else self._split
+        for_sum = 0 if self._hosts is None else 1  # This copy holds the sum of the host's gradients.
+        self._offloads = not Copies(room.in_passes - for_sum, room.in_update - for_sum).holds(FOR_LOCAL_STEPS)
+        if self._link is None:
+            self._link = measure_link(communicator, self._timed_elements(), self._device)
 
-    def _time_link(self) -> None:
-        """Measures the link and the arithmetic. It is collective, and needs a link without other messages."""
-        communicator = self._communicator
-        num_elements = self._timed_elements()
-        candidates = all_streaming(offload=self._offloads, outer=self.outer)
-        state_device = torch.device("cpu") if self._offloads else self._device
-        # Only the least lossy candidate is timed. The times of the other formats are estimated from it.
-        timed = candidates[0]
-        # If hosts are workers, only one rank of each sends. Timing an average among all ranks gives that
-        # traffic only if the communicator sums within each host first.
-        if self._hosts and not communicator.sums_within_hosts:
-            link = measure_links_of_hosts(
-                communicator, self._hosts, num_elements, self._device, [timed.compression], state_device
+    def _link_in(self, bits: int, *, among_leaders: bool, offloads: bool) -> Link:
+        """Returns the times of an average in this many bits. The first call is collective, and needs an idle link.
+
+        Args:
+            among_leaders: whether only the first rank of each host takes part.
+            offloads: whether the message is in host memory.
+        """
+        key = bits, among_leaders, offloads
+        if key not in self._timed_links:
+            assert self._link is not None
+            num_elements = self._timed_elements()
+            staging = Staging(self._device, num_elements if offloads else None)
+            senders = self._hosts.leaders if self._hosts and among_leaders else self._communicator
+            own = (
+                None if senders is None else measure_link_in(bits, senders, self._link, num_elements, staging)
             )
-        else:
-            link = measure_link(communicator, num_elements, self._device, [timed.compression], state_device)
-        # On a fast link, the time of 4 bits says little about that of 16, which are cheap to encode.
-        if link.is_limited_by_encoding(timed.compression):
-            in_16_bits = measure_link(
-                communicator, num_elements, self._device, [FORMATS[16]], with_uncompressed=False
-            )
-            link = Link(link.latency_seconds, in_16_bits.seconds_per_element | link.seconds_per_element)
-        self._link = link.with_estimates(
-            {candidate.compression for candidate in candidates}, timed.compression
-        )
-        self._arithmetic_seconds_per_element = measure_arithmetic(
-            communicator, num_elements, timed, self._device, state_device
-        )
-        self._copy_seconds_per_element = measure_copy(communicator, num_elements, self._device)
+            self._timed_links[key] = self._communicator.allgather(own)[0]  # Rank 0 is always a leader.
+        return self._timed_links[key]
 
     def placed(self, settings: dict[str, Any]) -> dict[str, Any]:
         """Returns an earlier choice's settings, with `worker` and `offload` adapted to the last measurement.
@@ -305,7 +296,7 @@ class Chooser:
     def choose(
         self, name: str, seconds_by_rank: Sequence[float], parameters: Sequence[nn.Parameter] | None = None
     ) -> Choice:
-        """Returns the settings for `forecast` or `streaming`. They are the same on all ranks.
+        """Returns the settings for `forecast` or `streaming`. It is collective, and the same on all ranks.
 
         If something rules the method out, the choice is that of `auto`, and its warning says why.
 
@@ -319,15 +310,13 @@ class Chooser:
         if self._link is None:  # There is only one worker, or nothing to synchronise.
             only = _FOR_ONE_SHARDED_HOST if self._is_sharded else ALL_REDUCE
             return Choice(only, f"{name} chose `{only.pasteable}`, because there is only one worker")
-        facts = self._facts(self._link, seconds_by_rank, parameters)
-        if name == algorithms.FORECAST:
-            option = forecast_option(facts)
-            choice = Choice(option.candidate, reason_for_forecast(option, facts))
-            obstacle = self._obstacle_to_own_weights(option) or self._obstacle_to_forecast_with_remedy()
-        else:
-            option = streaming_option(facts)
-            choice = _choice_of_streaming(option, facts)
-            obstacle = "" if self._is_sharded else self._obstacle_to_own_weights(option)
+        is_forecast = name == algorithms.FORECAST
+        facts = self._facts(self._link, seconds_by_rank, parameters, for_local_steps=not is_forecast)
+        with account_of(self._communicator).during("measurement"):
+            choice = _choice_of_forecast(facts) if is_forecast else _choice_of_streaming(facts)
+        obstacle = "" if self._is_sharded else self._obstacle_to_own_weights(choice.candidate)
+        if is_forecast:
+            obstacle = obstacle or self._obstacle_to_forecast_with_remedy()
         if obstacle:
             fallback = synchronous(self._communicator)
             choice = Choice(
@@ -343,26 +332,41 @@ class Chooser:
         # Only a single worker can be told to compute alone.
         if self._link is None or not (self._hosts or self._ranks_on_host[rank] == 1):
             return None
-        facts = self._facts(self._link, [step.computing] * self._communicator.size, parameters)
-        option = one_host_option(facts, rank, step.alone)
-        if option.seconds >= step.together:
+        communicator = self._communicator
+        facts = self._facts(
+            self._link, [step.computing] * communicator.size, parameters, for_local_steps=True
+        )
+        timed_elements = self._timed_elements()
+        staging = Staging(self._device, timed_elements if self._offloads else None)
+        arithmetic_seconds = facts.num_elements * measure_arithmetic(communicator, timed_elements, staging)
+        candidate, seconds = one_host_option(facts, rank, step.alone, arithmetic_seconds)
+        if seconds >= step.together:
             return None
-        return Choice(option.candidate, reason_for_one_host(option, step, self.job), link=facts.link)
+        return Choice(candidate, reason_for_one_host(candidate, step, self.job), link=facts.link)
 
     def _facts(
-        self, link: Link, seconds_by_rank: Sequence[float], parameters: Sequence[nn.Parameter] | None
+        self,
+        link: Link,
+        seconds_by_rank: Sequence[float],
+        parameters: Sequence[nn.Parameter] | None,
+        *,
+        for_local_steps: bool,
     ) -> Facts:
+        # If hosts are workers, only one rank of each sends. An average among all ranks has that traffic only if the
+        # communicator sums within each host first.
+        among_leaders = (
+            for_local_steps and self._hosts is not None and not self._communicator.sums_within_hosts
+        )
         num_elements = sum(
             parameter.numel() for parameter in (self._parameters if parameters is None else parameters)
         )
         return Facts(
             link,
+            partial(self._link_in, among_leaders=among_leaders, offloads=for_local_steps and self._offloads),
             num_elements,
             seconds_by_rank,
             self._ranks_on_host,
             self.job,
-            arithmetic_seconds=self._arithmetic_seconds_per_element * num_elements,
-            copy_seconds=self._copy_seconds_per_element * num_elements,
             pace=self._pace,
             outer=self.outer,
             offloads=self._offloads,
@@ -372,7 +376,7 @@ class Chooser:
             may_oscillate=self._may_oscillate,
         )
 
-    def _obstacle_to_own_weights(self, option: Option) -> str:
+    def _obstacle_to_own_weights(self, candidate: Candidate) -> str:
         """Returns why the ranks cannot take steps with their own gradients, with a remedy if there is one, or ""."""
         if self.job is not None and self.job.compares_ranks:
             return COMPARED_FEATURES
@@ -381,11 +385,11 @@ class Chooser:
         if self._pace == "own":
             raise UsageError(
                 f'{name} may need averaged gradients, which pace="own" rules out: remove pace, or '
-                f"if it does not communicate, pass the settings of `{option.candidate.options}` as keywords and "
+                f"if it does not communicate, pass the settings of `{candidate.options}` as keywords and "
                 "compare the loss"
             )
         return (
-            f"{name} may need averaged gradients: if it does not communicate, try `{option.candidate.pasteable}` and "
+            f"{name} may need averaged gradients: if it does not communicate, try `{candidate.pasteable}` and "
             "compare the loss"
         )
 
@@ -416,20 +420,6 @@ class Chooser:
             return f"a rank has no memory for {FOR_FORECAST.in_update} more copies of the trained weights"
         return ""
 
-    def settles_choice(self, name: str, first_seconds: list[float]) -> bool:
-        """Returns whether the ranks' first step times settle the choice, so that no more steps need to be timed.
-
-        The first times include a warm-up, which differs between the ranks. The choice must therefore stay the same if
-        the true times are half as long, or all equal, and no worker may fall behind at its own pace.
-        """
-        variants = (
-            first_seconds,
-            [seconds / 2 for seconds in first_seconds],
-            [max(first_seconds)] * len(first_seconds),
-        )
-        choices = [self.choose(name, variant) for variant in variants]
-        return len({choice.candidate.options for choice in choices}) == 1 and not choices[0].num_fast_ranks
-
 
 def choose_fastest_host(
     communicator: Communicator,
@@ -452,12 +442,18 @@ def choose_fastest_host(
     memory.end_passes(held=0.0)
     with account_of(communicator).during("measurement"):
         chooser = Chooser(communicator, model, optimizer, memory=memory)
-    chooser.job = job
-    return chooser.choose_one_host(step, parameters)
+        chooser.job = job
+        return chooser.choose_one_host(step, parameters)
 
 
-def _choice_of_streaming(option: Option, facts: Facts) -> Choice:
+def _choice_of_forecast(facts: Facts) -> Choice:
+    candidate = FORECAST.with_settings(compression=FORMATS[forecast_bits(facts)])
+    return Choice(candidate, reason_for_forecast(candidate, facts))
+
+
+def _choice_of_streaming(facts: Facts) -> Choice:
     """Returns the `Choice` for local steps, with the number of fast ranks if some fall behind at their own pace."""
+    option = streaming_option(facts)
     choice = Choice(option.candidate, reason_for_streaming(option, facts), warning_about(option, facts))
     if facts.speeds == EQUAL:
         return choice

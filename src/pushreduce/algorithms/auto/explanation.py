@@ -10,43 +10,45 @@ import math
 import re
 from collections.abc import Sequence
 
-from pushreduce.algorithms.auto.candidates import MAX_BLOCKED_SHARE, WHITENED, Candidate
+from pushreduce.algorithms.auto.candidates import WHITENED, Candidate
 from pushreduce.algorithms.auto.facts import Facts, Job, are_unequal
-from pushreduce.algorithms.auto.options import Option, gradient_seconds
+from pushreduce.algorithms.auto.options import Streaming
 from pushreduce.algorithms.auto.speeds import EQUAL
 from pushreduce.algorithms.base.shares import StepTime
 from pushreduce.communication.runtime.job import job_facts
 
 _MAX_TRIED_WORKERS = 8
+_MAX_BLOCKED_SHARE = 0.1
+"""Communication counts as hidden if the workers wait for at most this share of their time."""
 COMPARED_FEATURES = (
     "the script gathers features from all ranks, which are comparable only if their weights are equal"
 )
 
 
-def reason_for_forecast(option: Option, facts: Facts) -> str:
+def reason_for_forecast(candidate: Candidate, facts: Facts) -> str:
     """Returns two lines: what the user gets, and then the settings with their reasons and conditions."""
-    bits = option.candidate.bits
+    seconds = facts.link_in(candidate.bits).average_seconds(facts.num_elements)
     return (
         f"you get nearly {result_of(facts.job)}\n"
-        f"forecast chose `{option.candidate.pasteable}`, because {_step_of(facts)} and averaging its gradients in "
-        f"{bits} bits {duration(gradient_seconds(facts, bits))}. A forecast can raise the loss if a high learning "
+        f"forecast chose `{candidate.pasteable}`, because {_step_of(facts)} and averaging its gradients in "
+        f"{candidate.bits} bits {duration(seconds)}. A forecast can raise the loss if a high learning "
         f"rate has no warm-up{_conditions(facts)}"
     )
 
 
-def reason_for_streaming(option: Option, facts: Facts) -> str:
+def reason_for_streaming(option: Streaming, facts: Facts) -> str:
     """Returns the same two lines for local steps."""
-    all_reduce_seconds = facts.link.average_seconds(facts.num_elements)
-    because = f"an all-reduce takes {duration(all_reduce_seconds)} and {_step_of(facts)}"
+    schedule = option.schedule
+    because = f"averaging the model in {schedule.bits} bits takes {duration(schedule.seconds)} and {_step_of(facts)}"
     if facts.host_seconds:
         because += f", plus {duration(facts.host_seconds)} if a host's GPUs are one worker"
-    if option.blocked_share <= MAX_BLOCKED_SHARE:
+    with_waiting = schedule.with_waiting(option.step_seconds)
+    blocked_seconds = with_waiting - option.step_seconds
+    if blocked_seconds <= _MAX_BLOCKED_SHARE * with_waiting:
         because += ", and this setting hides the communication"
     else:
-        because += (
-            ", and no setting is expected to finish sooner, although this one waits "
-            f"{round(100 * option.blocked_share)} % of the time"
-        )
+        percent = round(100 * blocked_seconds / with_waiting)
+        because += f", so that even the longest period waits {percent} % of the time"
     if facts.offloads:
         because += ", with its state in host memory because a GPU has no room for it"
     if facts.speeds != EQUAL:
@@ -74,7 +76,7 @@ def reason_for_streaming(option: Option, facts: Facts) -> str:
     )
 
 
-def reason_for_one_host(option: Option, step: StepTime, job: Job | None) -> str:
+def reason_for_one_host(candidate: Candidate, step: StepTime, job: Job | None) -> str:
     """Returns the same two lines for a host that takes over from all, whose steps have taken these times."""
     if step.computing < step.alone:
         condition = (
@@ -85,7 +87,7 @@ def reason_for_one_host(option: Option, step: StepTime, job: Job | None) -> str:
         condition = "a batch would have to be larger, because dividing this one saves no time"
     return (
         f"you get nearly {result_of(job)}\n"
-        f"auto chose `{option.candidate.pasteable}`, because a step takes {duration(step.together)} on all hosts and "
+        f"auto chose `{candidate.pasteable}`, because a step takes {duration(step.together)} on all hosts and "
         f"{duration(step.alone)} on that of rank {step.fastest_rank}, which therefore computes every batch alone. "
         f"For the other hosts to be useful, {condition}"
     )
@@ -170,13 +172,15 @@ def different_model(candidate: Candidate, reference: str) -> str:
     return f"a different model from {reference} (its weights {distance})"
 
 
-def warning_about(option: Option, facts: Facts) -> str:
+def warning_about(option: Streaming, facts: Facts) -> str:
     """Returns a warning if the fastest host alone would probably reach the same loss sooner despite slower steps."""
     job = facts.job
-    if job is None or not facts.can_compare_hosts:
+    if job is None or not facts.can_compare_hosts or option.takes_whole_batches:
         return ""
+    # The averages at the end of the job are spread over its steps.
+    seconds = option.schedule.with_waiting(option.step_seconds) + option.schedule.seconds / job.num_steps
     # The faster steps must make up for about one period of steps, which are lost because the other hosts see them late.
-    if not 1 < facts.batch.alone / option.seconds <= 1 + (option.candidate.period - 1) / job.num_steps:
+    if not 1 < facts.batch.alone / seconds <= 1 + (option.candidate.period - 1) / job.num_steps:
         return ""
     return (
         f"warning: the hosts average only every {option.candidate.period} of the job's {job.num_steps:.0f} steps, "

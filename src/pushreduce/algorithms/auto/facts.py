@@ -11,15 +11,15 @@ plural, but a summary of how much the workers differ.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Literal, NamedTuple
 
 from pushreduce.algorithms.auto.candidates import SCALED
-from pushreduce.algorithms.auto.measurement import Link
 from pushreduce.algorithms.auto.speeds import EQUAL, Speeds, speeds_of
 from pushreduce.algorithms.base.shares import Speed, divide, seconds_of_step
+from pushreduce.compression.link_probe import Link
 
 Pace = Literal["equal", "own", "any"]
 """Whether workers step at their own pace: they must ("own"), must not ("equal"), or the caller allows both ("any")."""
@@ -73,6 +73,9 @@ class Facts:
     """All inputs of the rules in `options.py`, and the quantities that follow from them."""
 
     link: Link
+    """The times of a float32 average among all ranks."""
+    link_in: Callable[[int], Link]
+    """Returns the times of an average among the workers in a number of bits. It may have to time one, collectively."""
     num_elements: int
     """The number of weights that the ranks synchronise."""
     seconds_by_rank: Sequence[float]
@@ -81,10 +84,6 @@ class Facts:
     """The number of ranks on each rank's host. Hosts with two GPUs and with one give [2, 2, 1]."""
     job: Job | None = None
     """The job whose batches the ranks divide, or None if each rank has batches of its own."""
-    arithmetic_seconds: float = 0.0
-    """The time to compress the whole model and take an outer step."""
-    copy_seconds: float = 0.0
-    """The time to copy the weights once on their device."""
     pace: Pace = "equal"
     outer: str = SCALED
     """The outer step that local steps would use."""

@@ -16,20 +16,11 @@ from typing import Final, Literal
 
 import torch
 
-from pushreduce.algorithms.auto.candidates import (
-    SCALED,
-    WHITENED,
-    Candidate,
-    all_streaming,
-    streaming,
-    with_low_floor,
-)
+from pushreduce.algorithms.auto.candidates import SCALED, WHITENED, Candidate, streaming, with_low_floor
 from pushreduce.algorithms.auto.choice import Choice, may_oscillate
 from pushreduce.algorithms.auto.explanation import different_model, duration
 from pushreduce.algorithms.auto.facts import NEGLIGIBLE_SECONDS
-from pushreduce.algorithms.auto.measurement import Link
-from pushreduce.algorithms.auto.options import decide
-from pushreduce.algorithms.auto.speeds import speeds_of
+from pushreduce.algorithms.auto.options import are_2_bits_worth_it
 from pushreduce.algorithms.localsgd.settings import LocalSGDSettings
 from pushreduce.compression.formats import format_named
 
@@ -89,10 +80,7 @@ def choose_bits(
     seconds_per_byte: float,
     seconds_by_host: Sequence[float],
 ) -> tuple[Literal[2, 4], str]:
-    """Returns the number of bits that `decide` chooses from the times of a round, and a line that gives the reason.
-
-    `decide` weighs the time that a candidate waits for the link against the extra steps that it is assumed
-    to need, which are more with fewer bits.
+    """Returns the number of bits for the measured times of a round, and a line that gives the reason.
 
     Args:
         settings: the current settings, of which only the kind of outer step is read.
@@ -101,37 +89,21 @@ def choose_bits(
         seconds_by_host: the time of each host's step.
     """
     step_seconds = max(seconds_by_host)
-    candidates = [
-        candidate
-        for candidate in all_streaming(outer=settings.outer)
-        if candidate.num_fragments == _NUM_FRAGMENTS
-    ]
-    seconds_per_element = {
-        candidate.compression: seconds_per_byte
-        * format_named(candidate.compression).num_bytes(num_elements)
-        / num_elements
-        for candidate in candidates
-    }
-    # `decide` looks up the time of float32, "none", for all-reduce SGD, even though it may not choose that.
-    link = Link(latency_seconds, {"none": 0.0, **seconds_per_element})
-    least_lossy = candidates[0]  # It has `_FIRST_BITS`.
-    best = least_lossy
-    round_seconds = link.average_seconds(num_elements, best.compression)
-    # `_FIRST_BITS` is kept if the transfer is so short that it cannot be told from the latency's jitter. Fewer bits
-    # would hardly shorten such a round.
-    if round_seconds - latency_seconds >= max(NEGLIGIBLE_SECONDS, latency_seconds / 2):
-        best = decide(
-            link,
-            candidates,
-            num_elements=num_elements * _NUM_FRAGMENTS,
-            num_workers=len(seconds_by_host),
-            step_seconds=step_seconds,
-            arithmetic_seconds=0.0,
-            speeds=speeds_of(seconds_by_host),
-            may_all_reduce=False,
-        ).candidate
-    bits: Literal[2, 4] = _FIRST_BITS if best.compression == least_lossy.compression else _FEWER_BITS
+
+    def seconds_in(bits: int) -> float:
+        wire_format = format_named(_candidate(bits, settings.outer).compression)
+        return latency_seconds + seconds_per_byte * wire_format.num_bytes(num_elements)
+
+    round_seconds = seconds_in(_FIRST_BITS)
+    # A transfer that cannot be told from the latency's jitter is no reason for fewer bits.
+    is_notable = round_seconds - latency_seconds >= NEGLIGIBLE_SECONDS
+    # The delay follows the length of a round, which is at least one step.
+    is_worth_it = are_2_bits_worth_it(
+        max(round_seconds, step_seconds), max(seconds_in(_FEWER_BITS), step_seconds)
+    )
+    bits: Literal[2, 4] = _FEWER_BITS if is_notable and is_worth_it else _FIRST_BITS
     return bits, (
-        f"streaming chose `--compression {best.compression}`, because a round in {_FIRST_BITS} bits waits "
-        f"{duration(round_seconds)} for the link, and the slowest host's step takes {duration(step_seconds)}"
+        f"streaming chose `--compression {_candidate(bits, settings.outer).compression}`, because a round in "
+        f"{_FIRST_BITS} bits waits {duration(round_seconds)} for the link, and the slowest host's step takes "
+        f"{duration(step_seconds)}"
     )

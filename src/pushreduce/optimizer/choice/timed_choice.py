@@ -41,7 +41,7 @@ class _Times(NamedTuple):
 
 
 class TimedChoice(AutomaticChoice):
-    """The choice of `forecast` or `streaming` among fixed hosts. The constructor is collective, and times the link.
+    """The choice of `forecast` or `streaming` among fixed hosts. The constructor is collective, and probes the link.
 
     Args:
         name: One of those two names.
@@ -76,7 +76,7 @@ class TimedChoice(AutomaticChoice):
         self._times_by_rank: list[_Times | None] = []
 
     def for_parameters(self, parameters: list[nn.Parameter]) -> Chosen:
-        """Returns the choice for the parameters. It is collective if the script has added some."""
+        """Returns the choice for the parameters. It is collective the first time, and if the script has added some."""
         has_grown = self._parameters is not None and not set(parameters) <= set(self._parameters)
         self._parameters = parameters
         if has_grown:
@@ -125,8 +125,10 @@ class TimedChoice(AutomaticChoice):
                 self._chooser.measure(has_trained=True, held=self._held_copies)
             if self._num_timed < self._num_steps_to_time():  # The steps have left less room than was assumed.
                 return
+            with worker.coordinator.lock:
+                choice = self._choose()
             self._communicator.explain_slow_link()
-            self._announce(worker, self._choose())
+            self._announce(worker, choice)
 
     def _num_steps_to_time(self) -> int:
         """Returns how many steps to time before the choice is made.

@@ -10,7 +10,7 @@ from pathlib import Path
 from tqdm import tqdm
 
 from pushreduce import algorithms
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE, Candidate, all_streaming
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, MIN_PERIOD, Candidate, streaming
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import Variant
 from pushreduce.research.simulation.accuracy import Accuracies
@@ -27,7 +27,7 @@ from pushreduce.settings.atomic_file import write_atomically
 from pushreduce.settings.error_text import listed
 
 _CLEAR_SPEED_UP = 1.25
-_SLOW_LINK_CANDIDATES = all_streaming()
+_LEAST_LOSSY = streaming(MIN_PERIOD, 1, 4, False)
 
 
 def report_plan(
@@ -50,7 +50,7 @@ def report_plan(
     predictions = []
     choices = {count: recommended_candidate(model, parameter_bytes, count) for count in counts}
     chosen = [candidate for candidate in dict.fromkeys(choices.values()) if candidate is not ALL_REDUCE]
-    shown = chosen or _SLOW_LINK_CANDIDATES[:1]
+    shown = chosen or [_LEAST_LOSSY]
     work = sum(num_ranks * num_draws_of(num_ranks) for num_ranks in counts)
     with tqdm(total=work, unit="rank", disable=None, leave=False) as bar:
         for num_ranks in counts:
@@ -105,15 +105,15 @@ def describe_choices(choices: Mapping[int, Candidate], predictions: Sequence[Pre
         chosen = of_variant[variant_of(candidate)]
         doubt = ""
         if chosen.variant == baseline():
-            doubt = _gain_beyond_the_rule(of_variant)
+            doubt = _gain_beyond_the_rule([_LEAST_LOSSY, *choices.values()], of_variant)
         elif chosen.speed_up.value < 1:  # The predictions are more detailed than the rule.
             doubt = " Time it against all-reduce first, because the plan predicts no gain."
-        yield paragraph_about(candidate, counts[0], chosen, of_variant[baseline()]) + doubt
+        yield paragraph_about(counts[0], chosen, of_variant[baseline()]) + doubt
 
 
-def _gain_beyond_the_rule(of_variant: Mapping[Variant, Prediction]) -> str:
+def _gain_beyond_the_rule(candidates: Sequence[Candidate], of_variant: Mapping[Variant, Prediction]) -> str:
     """Names a validated setting that is clearly faster although the rule, which ignores slow ranks, sees no need."""
-    for candidate in _SLOW_LINK_CANDIDATES:
+    for candidate in candidates:
         if (other := of_variant.get(variant_of(candidate))) and other.speed_up.value >= _CLEAR_SPEED_UP:
             return (
                 f" That ignores uneven step times, with which {candidate.options} is predicted to be "
@@ -122,8 +122,8 @@ def _gain_beyond_the_rule(of_variant: Mapping[Variant, Prediction]) -> str:
     return ""
 
 
-def paragraph_about(candidate: Candidate, first: int, chosen: Prediction, reference: Prediction) -> str:
-    """Recommends a candidate from `first` ranks up to those of its prediction. `reference` is the baseline's."""
+def paragraph_about(first: int, chosen: Prediction, reference: Prediction) -> str:
+    """Recommends the variant of `chosen` from `first` ranks up to its own. `reference` is the baseline's."""
     last = chosen.num_ranks
     name = reference.variant.name
     ranks = f"{first} ranks" if first == last else f"{first} to {last} ranks"
@@ -132,13 +132,11 @@ def paragraph_about(candidate: Candidate, first: int, chosen: Prediction, refere
             f"{ranks}: use PyTorch DDP or {reference.variant.options}, because no validated setting saves enough "
             f"time on this link. With {last} ranks, {name} waits {waiting(reference)} per iteration."
         )
-    caution = ""
-    if candidate in _SLOW_LINK_CANDIDATES:
-        caution = " Local steps give a different model from DDP's, so compare the loss of a short run."
     return (
         f"{ranks}: use --algorithm {algorithms.STREAMING}, or {chosen.variant.options}. With {last} ranks, that "
         f"setting is predicted to be {chosen.speed_up:.2f} times as fast, because it waits {waiting(chosen)} per "
-        f"iteration where {name} waits {waiting(reference)}.{caution}"
+        f"iteration where {name} waits {waiting(reference)}. Local steps give a different model from DDP's, so "
+        "compare the loss of a short run."
     )
 
 

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from scipy.stats import t as student_t
 
 from pushreduce import algorithms
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE, Candidate, all_streaming, is_lean
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, FORMATS, Candidate, is_lean, streaming
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.timeline import (
     Seconds,
@@ -34,6 +34,10 @@ NUM_ITERATIONS = 120
 _MAX_DRAWS = 20
 _MIN_DRAWS = 5
 _RANKS_TIMES_DRAWS = 1280  # This limit keeps predictions for large clusters from taking hours.
+_OVERLAPPED_SHARE = 0.2
+"""The share of a step for which all-reduce SGD's transfers are taken to run beside the backward pass."""
+_MIN_SAVED_SHARE = 0.1
+"""The share of all-reduce SGD's time that local steps must save, because they give a different model."""
 _TITLES = {"isoloco": "IsoLoCo", "nesterov": "DiLoCo", "whitened": "whitened", "scaled": "scaled"}
 
 
@@ -106,29 +110,32 @@ def variant_of(candidate: Candidate) -> Variant:
 
 
 def recommended_candidate(model: ClusterModel, parameter_bytes: Sequence[int], num_ranks: int) -> Candidate:
-    """Returns the choice of `streaming` on this cluster model, or all-reduce SGD if that should finish sooner."""
-    from pushreduce.algorithms.auto.measurement import Link
-    from pushreduce.algorithms.auto.options import decide  # Importing torch takes seconds.
+    """Returns the choice of `streaming` on this cluster model, or all-reduce SGD if that is nearly as fast."""
+    from pushreduce.algorithms.auto.facts import NEGLIGIBLE_SECONDS  # Importing torch takes seconds.
+    from pushreduce.algorithms.auto.options import schedule_for
+    from pushreduce.compression.link_probe import Link
 
-    candidates = all_streaming()
     num_bytes = sum(parameter_bytes)
     num_elements = num_bytes // BYTES_PER_ELEMENT
     latency_seconds = model.average_seconds(BYTES_PER_ELEMENT, num_ranks)
-    encodings = {
-        candidate.compression: encoding_of(candidate.compression, parameter_bytes)
-        for candidate in (ALL_REDUCE, *candidates)
-    }
-    seconds_per_element = {
-        name: max(encoding.average_seconds(model, num_bytes, num_ranks) - latency_seconds, 0.0) / num_elements
-        for name, encoding in encodings.items()
-    }
-    arithmetic_seconds = variant_of(candidates[0]).work.own_seconds(model, parameter_bytes)
-    arithmetic_seconds += encodings[candidates[0].compression].coding_seconds(model, num_bytes, num_ranks)
-    link = Link(latency_seconds, seconds_per_element)
-    slowest_step_seconds = model.step_seconds * max((model.rank_slowness or (1.0,))[:num_ranks])
-    return decide(
-        link, candidates, num_elements, num_ranks, slowest_step_seconds, arithmetic_seconds
-    ).candidate
+
+    def link_in(bits: int) -> Link:
+        seconds = encoding_of(FORMATS[bits], parameter_bytes).average_seconds(model, num_bytes, num_ranks)
+        return Link(latency_seconds, max(seconds - latency_seconds, 0.0) / num_elements)
+
+    all_reduce_seconds = link_in(32).average_seconds(num_elements)
+    if all_reduce_seconds < NEGLIGIBLE_SECONDS:
+        return ALL_REDUCE
+    step_seconds = model.step_seconds * max((model.rank_slowness or (1.0,))[:num_ranks])
+    with_all_reduce = step_seconds + max(all_reduce_seconds - _OVERLAPPED_SHARE * step_seconds, 0.0)
+
+    schedule = schedule_for(link_in, num_elements, step_seconds)
+    candidate = streaming(schedule.period, schedule.staleness, schedule.bits, False)
+    encoding = encoding_of(candidate.compression, parameter_bytes)
+    arithmetic_seconds = variant_of(candidate).work.own_seconds(model, parameter_bytes)
+    arithmetic_seconds += encoding.coding_seconds(model, num_bytes, num_ranks)
+    with_local_steps = schedule.with_waiting(step_seconds) + arithmetic_seconds / schedule.period
+    return candidate if with_local_steps < (1 - _MIN_SAVED_SHARE) * with_all_reduce else ALL_REDUCE
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,6 @@
 """Chooses the algorithm of a run that names `auto`, `forecast` or `streaming`.
 
-`auto` needs no measurement. The other two time the link and some trial steps on the workload, before training.
+`auto` needs no measurement. The other two time the link and a trial step on the workload, before training.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from pushreduce.algorithms.auto.choice import Choice, Chooser, synchronous
 from pushreduce.algorithms.auto.explanation import result_of
 from pushreduce.algorithms.auto.facts import Job
 from pushreduce.algorithms.auto.joining_choice import first_choice
-from pushreduce.algorithms.worker.trial_steps import TrialSteps, choose_by_trial
+from pushreduce.algorithms.auto.memory import MemoryWatch
 from pushreduce.communication.interface.agreement import build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.research.training.compute.autocast import autocast
 from pushreduce.research.training.compute.device_batches import DeviceBatches
 from pushreduce.research.training.compute.emulated_compute import EmulatedCompute
+from pushreduce.research.training.compute.trial_steps import time_trial_step
 from pushreduce.research.training.global_batches import job_of, whole_stream_in
 from pushreduce.research.training.schedule import build_optimizer
 from pushreduce.research.training.settings.run import Settings
@@ -55,24 +56,33 @@ def choose_algorithm(
         outer=settings.outer_of_auto,
         is_sharded=settings.training.fsdp,
     )
+    if communicator.size == 1:
+        return chooser.choose(name, seconds_by_rank=[0.0])
     micro_batch_size = workload.batch_size_per_rank
 
-    def trial_on(num_samples: int) -> TrialSteps:
+    def time_step(num_samples: int, memory: MemoryWatch | None = None) -> list[float]:
         size = min(micro_batch_size, num_samples)
         of_emulated_step = (job.batch_size if job else num_samples) / size
-        return TrialSteps(
-            _trial_passes(settings, communicator, workload, model, size, of_emulated_step), num_samples / size
-        )
+        passes = _trial_passes(settings, communicator, workload, model, size, of_emulated_step)
+        return time_trial_step(communicator, model, optimizer, passes, num_samples / size, memory)
 
-    choose = partial(choose_by_trial, name, chooser, communicator, model, optimizer)
     if job is None:
-        whole_size = settings.optimizer.samples_of_step(micro_batch_size, 1)
-        return choose(trial_on(settings.optimizer.global_batch_size or whole_size))
-    # All ranks wait for the slowest one's trial, so that should be no larger than its part of a step.
-    size = job.batch_size
-    part = min(max(size // communicator.size, workload.min_batch_size_per_rank or micro_batch_size), size)
-    chooser.job = job._replace(may_take_own_pace=True, timed_rows=part)
-    return choose(trial_on(part), trial_on(size) if part < size else None)
+        own_size = settings.optimizer.global_batch_size or settings.optimizer.samples_of_step(
+            micro_batch_size, 1
+        )
+        seconds_by_rank = time_step(own_size, chooser.memory)
+    else:
+        # All ranks wait for the slowest one's trial, so that should be no larger than its part of a step.
+        size = job.batch_size
+        part = min(max(size // communicator.size, workload.min_batch_size_per_rank or micro_batch_size), size)
+        seconds_by_rank = time_step(part, chooser.memory)
+        # A whole batch shows how much time a part saves, and the peak of memory if a fast rank gets most of it.
+        whole_seconds = time_step(size) if part < size else []
+        chooser.job = job._replace(may_take_own_pace=True, timed_rows=part, whole_seconds=whole_seconds)
+    chooser.measure(has_trained=True)
+    choice = chooser.choose(name, seconds_by_rank)
+    communicator.explain_slow_link()
+    return choice
 
 
 def _synchronous_choice(settings: Settings, communicator: Communicator, job: Job | None) -> Choice:

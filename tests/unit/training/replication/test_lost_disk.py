@@ -12,8 +12,8 @@ from choices_of_auto import CHOICES
 from small_loop import SETTINGS, build
 from threaded_ranks import MemoryChannel
 
-from pushreduce.algorithms.auto.measurement import Link
 from pushreduce.communication.simulated.communicator import SimulatedCluster, SimulatedCommunicator
+from pushreduce.compression.link_probe import Link
 from pushreduce.research.training.replication.copy_policy import CopyPolicy
 from pushreduce.research.training.replication.disks import Disks
 from pushreduce.research.training.settings.command_line import with_algorithm
@@ -215,7 +215,7 @@ def test_a_returning_host_does_not_take_the_run_back_to_its_last_checkpoint(tmp_
 def test_states_are_copied_where_that_is_cheap(mode, megabytes, bits_per_second, interval_seconds, expected):
     def body(communicator):
         policy = CopyPolicy(mode, communicator, Disks([0, 1], "ab"), torch.device("cpu"))
-        policy.link = Link(0.0, {"none": 32 / bits_per_second})
+        policy.link = Link(0.0, 32 / bits_per_second)
         communicator.clock.sleep(interval_seconds)
         weights = torch.empty(250_000 * megabytes)
         return policy.copies({"model": {"weight": weights}, "algorithm": {"outer_weights": weights}})
@@ -225,7 +225,7 @@ def test_states_are_copied_where_that_is_cheap(mode, megabytes, bits_per_second,
 
 @pytest.mark.parametrize(
     ("link", "expected"),
-    [(None, False), (Link(0.0, {"none": 1e-6}), False), (Link(0.0, {"none": 1e-8}), True)],
+    [(None, False), (Link(0.0, 1e-6), False), (Link(0.0, 1e-8), True)],
 )
 def test_a_stopping_run_starts_no_copy_that_it_may_not_finish(link, expected):
     def body(communicator):

@@ -1,1 +1,1 @@
-"""Supports the forward and backward pass: mixed precision, prefetching to the device, and emulated compute time."""
+"""Supports the forward and backward pass: mixed precision, prefetching to the device, emulation and timing."""

@@ -12,9 +12,10 @@ from typing import Any
 import torch
 
 from pushreduce import torch_private
-from pushreduce.algorithms.auto.measurement import Link, measure_link
+from pushreduce.algorithms.auto.measurement import measure_link
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.runtime.accounting import account_of
+from pushreduce.compression.link_probe import Link
 from pushreduce.research.training.replication.disks import Disks
 
 logger = logging.getLogger(__name__)
@@ -73,7 +74,7 @@ class CopyPolicy:
             return self.link is not None and self.link.average_seconds(num_bytes / 4) <= _FREE_SECONDS
         if self.link is None:
             with account_of(communicator).during("measurement"):
-                self.link = measure_link(communicator, num_bytes // 4, self._device, ())
+                self.link = measure_link(communicator, num_bytes // 4, self._device)
         seconds = self.link.average_seconds(num_bytes / 4)
         is_cheap = seconds <= max(
             _FREE_SECONDS, 0.0 if self.are_states_alike else _MAX_SHARE * min(intervals)
