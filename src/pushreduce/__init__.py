@@ -6,10 +6,10 @@ below are imported on first use, so `import pushreduce` is fast and does not sta
 - `DividedStep` computes one machine's gradient on all ranks, and leaves your optimizer as it is.
 - `init`, `rank`, `size`, `local_rank` and `local_size` start the ranks and identify this process.
 - `DistributedOptimizer` wraps a torch optimizer and synchronises the model with the algorithm that you choose.
-  Its `prepare` gives each rank its part of one machine's batches.
+  Its `prepare` deals out one machine's samples to ranks that take local steps.
 - `CompressionState` and `compression_hook` compress the gradients of any DDP script, also under plain torchrun.
   `compress_gradients` gives that hook to a `Trainer` of Transformers or Lightning.
-- `mark_loss` says how a loss was reduced, if a message asks for that.
+- `mark_loss` scales a summed loss from a rank's part up to the whole batch.
 - `DividedBatchSampler` and `SharedBatchSampler` divide or assign the batches of a loader that is not prepared.
 - `host_mesh` returns the device mesh over which the ranks of a host can shard a model with FSDP2.
 - `mean` averages a number or a tensor over all ranks, for example a loss that you want to log.
@@ -61,7 +61,7 @@ if TYPE_CHECKING:
         broadcast_optimizer_state,
         broadcast_parameters,
     )
-    from pushreduce.optimizer.batches.loss_terms import mark_loss
+    from pushreduce.optimizer.batches.parts import mark_loss
     from pushreduce.optimizer.divided_sampler import DividedBatchSampler
     from pushreduce.optimizer.optimizer import DistributedOptimizer
     from pushreduce.optimizer.process import (
@@ -126,7 +126,7 @@ _MODULES = {
     "init": "optimizer.process",
     "local_rank": "optimizer.process",
     "local_size": "optimizer.process",
-    "mark_loss": "optimizer.batches.loss_terms",
+    "mark_loss": "optimizer.batches.parts",
     "mean": "optimizer.process",
     "rank": "optimizer.process",
     "size": "optimizer.process",

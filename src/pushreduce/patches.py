@@ -48,13 +48,13 @@ TARGETS = (
     "safetensors.torch:load_file",
     # In the shared directory of `run --ddp`: it maps a file without an audit event or a notification.
     "torch:from_file",
-    # With divided batches, a rank's weight depends on its loss. `run` also times DDP, and notices lone training.
+    # A dealt part of a batch counts once it has had a pass. `run` also times DDP, and notices lone training.
     "torch.autograd:backward",
     # Under `run`: a script passes its local rank, but sees only its own GPU.
     "torch.cuda:set_device",
     # The algorithm must restart from loaded weights, or compare them. Torch's hooks would end up in pickled models.
     "torch.nn:Module.load_state_dict",
-    # Under `run --ddp`, and where gradients may be averaged in `step()`: these must clip the mean gradient.
+    # Under `run --ddp`, and for the norm wherever gradients are averaged in `step()`: these must clip the mean.
     "torch.nn.utils:clip_grad_norm_",
     "torch.nn.utils:clip_grad_value_",
     # Under `run --ddp`: a wrapper skips weights that all hosts have, and gets our hook unless the script has one.
@@ -205,7 +205,6 @@ LIGHTNING_NAMES = (
     "_logger_connector.should_update_logs",
     "_results",
     "fit_loop._combined_loader",
-    "fit_loop._data_fetcher",
     "fit_loop.epoch_loop._accumulated_batches_reached",
     "fit_loop.epoch_loop._broadcast_sigterm_tensor",
     "fit_loop.epoch_loop._results",
@@ -216,7 +215,6 @@ LIGHTNING_NAMES = (
     "fit_loop.epoch_loop.automatic_optimization._optimizer_step",
     "fit_loop.epoch_loop.automatic_optimization._training_step",
     "fit_loop.epoch_loop.val_loop._combined_loader",
-    "lightning_module._current_fx_name",
     "trainer.call:_call_callback_hooks",
     "trainer.call:_call_lightning_module_hook",
     "utilities.seed:_collect_rng_states",

@@ -69,17 +69,6 @@ def dtype_of_output(node: Any) -> torch.dtype:
     return node._input_metadata[0].dtype
 
 
-def shape_of_input(node: Any) -> tuple[int, ...]:
-    """Returns the shape of the first input of a node's operation that needs a gradient."""
-    child, number = next(edge for edge in node.next_functions if edge[0] is not None)
-    return tuple(child._input_metadata[number].shape)
-
-
-def saved_by(node: Any, name: str) -> Any:
-    """Returns an argument or a result that a node has saved for the backward pass, or None."""
-    return getattr(node, f"_saved_{name}", None)
-
-
 def schedulers_in(scheduler: object) -> list[Any]:
     """Returns the parts of a `SequentialLR` or a `ChainedScheduler`."""
     return list(getattr(scheduler, "_schedulers", ()))

@@ -30,7 +30,50 @@ LINKS = {"auto-forecast": 1e4, "auto-rounded": 8e4}
 NAMES += [f"{case}/{way}" for case in LINKS for way in ("own", "consensus")]
 
 
-def simulate(program: Path, case: str, way: str) -> None:
+WITH_LOCAL_STEPS = ("scaled", "pace", "join")
+"""The cases that `prepare` still serves."""
+_PREPARE = "    loader, scheduler = optimizer.prepare(loader, scheduler, epochs=EPOCHS)\n"
+_PASS = """\
+        communicator.clock.sleep(SECONDS_PER_SAMPLE * len(rows))
+        nn.functional.mse_loss(model(INPUTS[rows]), INPUTS[rows, :3].sin()).backward()
+"""
+_STEP = """\
+    step = pushreduce.DividedStep(model, optimizer, communicator=communicator)
+
+    def loss_of(rows):
+        communicator.clock.sleep(SECONDS_PER_SAMPLE * len(rows))
+        return nn.functional.mse_loss(model(INPUTS[rows]), INPUTS[rows, :3].sin())
+"""
+
+
+def upgraded(program: Path, *, keeps_wrapper: bool) -> Path:
+    """Returns a copy of a stored program with the changelog's `DividedStep` in place of `prepare`."""
+    changes = {
+        _PASS: "        step.backward(rows, loss_of)\n",
+        _PREPARE: _STEP,
+        "used += rows.tolist()": "used += rows.tolist() if index == 0 else []",  # Each rank has whole batches.
+    }
+    if not keeps_wrapper:
+        changes |= {
+            "pushreduce.DistributedOptimizer(optimizer, model, communicator=communicator, **CASES[case])": "optimizer",
+            "(model, optimizer, communicator": '(model, optimizer, compression="none" if case == "allreduce" else "auto", communicator',
+            "    optimizer.finish()\n": "",
+            "with optimizer.consensus():": "if True:",
+            "optimizer.global_samples": "scheduler.last_epoch * BATCH_SIZE",
+            "optimizer.close()": "step._synchroniser.close()",  # Simulated ranks have no exit that would do so.
+        }
+    text = program.read_text()
+    for old, new in changes.items():
+        assert text.count(old) == 1, old
+        text = text.replace(old, new)
+    path = Path("upgraded.py")
+    path.write_text(text)
+    return path
+
+
+def simulate(program: Path, case: str, way: str, *, keeps_wrapper: bool = True) -> None:
+    if case not in WITH_LOCAL_STEPS:
+        program = upgraded(program, keeps_wrapper=keeps_wrapper)
     run = runpy.run_path(str(program))["run"]
     if case == "join":
         on_joining_hosts(lambda communicator, index: run(case, way, index, communicator))
@@ -39,9 +82,9 @@ def simulate(program: Path, case: str, way: str) -> None:
         cluster.run(lambda communicator: run(case, way, communicator.rank, communicator))
 
 
-def resume(program: Path, name: str) -> dict[str, Any]:
+def resume(program: Path, name: str, *, keeps_wrapper: bool = True) -> dict[str, Any]:
     """Resumes a job, and returns its weights, its progress and the uses of each sample."""
-    simulate(program, *name.split("/"))
+    simulate(program, *name.split("/"), keeps_wrapper=keeps_wrapper)
     return result_of_script("prepared")
 
 

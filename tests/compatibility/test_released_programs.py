@@ -1,4 +1,4 @@
-"""The documented programs of the promised releases run unchanged on two real ranks."""
+"""The documented programs of the promised releases run unchanged on two real ranks, except for `WITH_PREPARE`."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ import pytest
 import torch
 from launch import ROOT, launched, python, run_command
 from stopped_jobs import on_real_hosts
-from stored import RELEASES
+from stored import PROMISED, RELEASES
 
+WITH_PREPARE = ("plain_loop.py", "with_accelerate.py")
+"""The programs that call `prepare` under `auto`, which the changelog has withdrawn."""
 RUN_ALL = """
 import os, runpy, sys
 import torch
@@ -54,10 +56,29 @@ def test_programs_that_use_an_algorithm_directly(program: Path, tmp_path: Path) 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("name", WITH_PREPARE)
+@pytest.mark.parametrize("release", PROMISED)
+def test_a_program_with_prepare_and_auto_gets_the_new_lines(release: str, name: str, tmp_path: Path) -> None:
+    program = python(str(RELEASES / release / "programs" / name))
+    finished = run_command(launched(2, program), cwd=tmp_path, env={"PYTHONPATH": str(ROOT / "src")})
+    assert finished.exit_code != 0
+    assert "step = pushreduce.DividedStep(model, optimizer)" in finished.output
+
+
+def with_local_steps(program: Path, folder: Path) -> Path:
+    """Returns a copy of a program that keeps `prepare` by naming an algorithm with local steps."""
+    (path := folder / program.name).write_text(program.read_text().replace('"auto"', '"streaming"'))
+    return path
+
+
+@pytest.mark.slow
 @stored_as("plain_loop.py")
 def test_the_examples_and_the_programs_for_trainers(program: Path, tmp_path: Path) -> None:
     others = sorted(set(program.parent.glob("*.py")) - {program, *program.parent.glob("documented_*")})
-    output = run_in_one_launch([program, *others], tmp_path)
+    programs = [
+        with_local_steps(each, tmp_path) if each.name in WITH_PREPARE else each for each in [program, *others]
+    ]
+    output = run_in_one_launch(programs, tmp_path)
     assert float(re.findall(r"held-out images is ([\d.]+)%", output)[0]) > 85
     assert float(re.findall(r"([\d.]+) % right", output)[0]) > 90
     assert float(re.findall(r"rate [\d.]+, loss ([\d.]+)", output)[0]) < 0.2

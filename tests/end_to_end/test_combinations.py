@@ -52,7 +52,9 @@ def read_table():
 
 
 def sources_of(row, columns):
-    """Returns the sources of batches for a cell. They alternate, so that each row and each column has both."""
+    """Returns the sources of batches for a cell. They alternate, so that most rows and each column have both."""
+    if ROWS[row]["algorithm"] in ("allreduce", "pipesgd"):  # `prepare` serves only local steps.
+        return ["sampler"]
     if len(columns) == len(COLUMNS):
         return SOURCES
     position = list(ROWS).index(row) + sum(map(list(COLUMNS).index, columns))

@@ -195,16 +195,37 @@ scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, len(loader))
 def evaluate(model):
     return -model(inputs).square().mean()
 
-def train(model, loader, optimizer, scheduler):
-    for batch in loader:
-        optimizer.zero_grad()
-        model(batch).square().mean().backward()
-        optimizer.step()
-        scheduler.step()
+def loss_of(batch):
+    return model(batch).square().mean()
 
 before = evaluate(model)
 {example}
-assert accuracy > before
+assert evaluate(model) > before
+""")
+    run("mpirun -np 2 python mine.py", checkout)
+
+
+@pytest.mark.parametrize("kind", ["loop", "forecast"])
+def test_the_loops_of_the_page_about_the_divided_step_train(kind: str, checkout: Path):
+    """Each block continues the one before it, and the first defines `loss_of`."""
+    page = ROOT / "docs" / "your_own_loop.md"
+    (checkout / "mine.py").write_text(f"""
+import itertools, math, os
+import torch, pushreduce
+from torch.nn.functional import cross_entropy
+from torch.nn.utils import clip_grad_norm_
+
+torch.manual_seed(0)
+device, model, inputs = "cpu", torch.nn.Linear(4, 3), torch.randn(32, 4)
+data = torch.utils.data.TensorDataset(inputs, inputs[:, :3].argmax(1))
+loader = torch.utils.data.DataLoader(data, batch_size=8)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+before = cross_entropy(model(inputs), data.tensors[1])
+
+{blocks("loop", page)[0]}
+{"".join(blocks(kind, page))}
+assert loss_of(data.tensors) < before
 """)
     run("mpirun -np 2 python mine.py", checkout)
 

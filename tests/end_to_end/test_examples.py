@@ -13,11 +13,12 @@ import pytest
 import torch
 from launch import ROOT, launched, python, run_command
 
-PAGE = (ROOT / "docs" / "your_own_loop.md").read_text()
+PAGE = "".join((ROOT / "docs" / name).read_text() for name in ("your_own_loop.md", "named_algorithms.md"))
 CHANGES = dict(re.findall(r"<!-- tested: (\w+) -->\n```diff\n(.*?)```", PAGE, flags=re.DOTALL))
 CHECKS = Path(__file__).parent / "trainers"
 PROGRAMS = {
     "one_machine": ROOT / "examples" / "plain_loop.py",
+    "local_steps": ROOT / "examples" / "local_steps.py",
     "ddp": CHECKS / "programs" / "with_own_shards.py",
     "lightning": ROOT / "examples" / "lightning_module.py",
     "trl": ROOT / "examples" / "trl_lora.py",
@@ -46,12 +47,13 @@ def tiny_model(folder: Path) -> str:
     return str(save_model(folder / "model", chat_template=CHAT_TEMPLATE))
 
 
-# In the short run, test_run.py has a prepared loop, and tests/conformance has the trainers.
+# In the short run, test_run.py has a divided loop, and tests/conformance has the trainers.
 @pytest.mark.slow_except("horovod-mpirun-2")
 @pytest.mark.parametrize(
     ("names", "launcher", "num_ranks"),
     [
         ("one_machine", "torchrun", 2),
+        ("local_steps", "torchrun", 2),
         ("ddp+horovod", "torchrun", 2),
         ("lightning", "torchrun", 2),
         ("trl+trl_dpo", "torchrun", 2),
@@ -82,7 +84,7 @@ def test_the_trl_example_reads_a_file_of_chats(tmp_path: Path):
 
 
 def without_changes(name: str) -> str:
-    """Returns a program with the page's changes undone. It must contain the page's lines in the page's order."""
+    """Returns a program with the manual's changes undone. It must contain the page's lines in the page's order."""
     undone, remaining = "", PROGRAMS[name].read_text()
     for hunk in CHANGES[name].split("\n ...\n"):
         lines = hunk.splitlines()
@@ -102,15 +104,15 @@ def test_the_page_shows_every_changed_line(name: str):
     assert sum(line.startswith("+") for line in CHANGES[name].splitlines()) <= 10
 
 
-def test_a_plain_loop_needs_five_lines_and_none_inside_the_loop():
-    lines = CHANGES["one_machine"].splitlines()
+def test_local_steps_need_five_lines_and_none_inside_the_loop():
+    lines = CHANGES["local_steps"].splitlines()
     assert sum(line.startswith("+") for line in lines) == 5
     assert not [line for line in lines if line.startswith(("+ ", "- "))]
 
 
 @pytest.mark.slow
 def test_the_plain_loop_gives_the_weights_of_its_script_for_one_machine(tmp_path: Path):
-    exact = PROGRAMS["one_machine"].read_text().replace('"auto"', '"allreduce"')
+    exact = PROGRAMS["one_machine"].read_text()
     for name, script in (("alone.py", without_changes("one_machine")), ("exact.py", exact)):
         (tmp_path / name).write_text(script.replace("EPOCHS = 10", "EPOCHS = 3"))
     weights = []

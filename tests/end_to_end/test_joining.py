@@ -23,17 +23,17 @@ def script_of_manual(epochs=20, step_seconds=0.0):
     """Returns the example with the manual's lines to join and resume. It takes the hosts and a checkpoint."""
     page = (ROOT / "docs" / "slowest_links.md").read_text()
     wrap, load, save = re.findall(r"```python\n(.*?)```", page, flags=re.DOTALL)
-    script = (ROOT / "examples" / "plain_loop.py").read_text()
+    script = (ROOT / "examples" / "local_steps.py").read_text()
     for old, new in {
         "import os\n": "import os, sys, time\n",
         "EPOCHS = 10": f"EPOCHS = {epochs}",
-        'optimizer = pushreduce.DistributedOptimizer(optimizer, model, "auto")\n': "",
+        'optimizer = pushreduce.DistributedOptimizer(optimizer, model, "streaming")\n': "",
         "loader, scheduler = optimizer.prepare(loader, scheduler)\n": wrap.replace(
             '"node0,node1"', "sys.argv[1]"
         ),
         "for _ in": f"path = sys.argv[2]\n{load}for _ in",
         "scheduler.step()\n": f"scheduler.step(); time.sleep({step_seconds})\n{indent(save, '    ')}",
-        'torch.save(model.state_dict(), "runs/plain_loop/model.pt")': (
+        'torch.save(model.state_dict(), "runs/local_steps/model.pt")': (
             "loss = nn.functional.cross_entropy(model(inputs), targets).item()"
         ),
     }.items():

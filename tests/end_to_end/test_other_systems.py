@@ -59,7 +59,7 @@ def test_run_needs_none_of_linuxs_own_calls(hosts, tmp_path, monkeypatch):  # no
     script = [str(SCRIPTS / "loop.py")]
     with monkeypatch.context() as patch:
         patch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
-        for output in finish(hosts.start_both(*script, "prepared")):
+        for output in finish(hosts.start_both(*script, "divided")):
             assert output.count("Linux is hidden") == 2
     hosts.assert_as_alone(script, "model.pt")
 

@@ -20,13 +20,13 @@ def output_of(command: list[str], folder: Path) -> str:
     return finished.output
 
 
-def test_lightning_has_the_weights_and_metrics_of_one_process(tmp_path: Path):
-    program = python(str(PROGRAMS / "prepared_lightning.py"))
+@pytest.mark.parametrize("name", ["prepared_lightning.py", "prepared_accelerate.py"])
+def test_a_program_has_the_results_of_one_process(name: str, tmp_path: Path):
+    program = python(str(PROGRAMS / name))
     assert "all checks passed" in output_of(launched(2, program, "torchrun"), tmp_path)
 
 
-@pytest.mark.parametrize("program", ["prepared_accelerate.py", "forecasting_trainer.py"])
-def test_a_program_has_the_batches_and_weights_of_one_process(program: str, tmp_path: Path):
-    path = str(PROGRAMS / program)
+def test_a_forecast_has_the_batches_and_weights_of_one_process(tmp_path: Path):
+    path = str(PROGRAMS / "forecasting_trainer.py")
     output_of(python(path, "alone"), tmp_path)
     assert "all checks passed" in output_of(launched(2, python(path), "torchrun"), tmp_path)

@@ -132,9 +132,9 @@ def test_other_data_is_named_before_the_first_step(hosts, has_workers):
         assert "step 1 done" not in output
 
 
-def test_a_prepared_loop_gives_one_machines_model(hosts):
+def test_a_divided_loop_gives_one_machines_model(hosts):
     script = [str(SCRIPTS / "loop.py")]
-    finish(hosts.start_both(*script, "prepared"))
+    finish(hosts.start_both(*script, "divided"))
     hosts.assert_as_alone(script, "model.pt")
 
 
@@ -215,7 +215,7 @@ def test_a_loop_is_refused_for_a_setting_of_its_model(hosts):
             .replace("loader = D", "model.scale = len(sys.argv[-1])\nloader = D")
         )
         (hosts.disk(host) / "loop.py").write_text(text)
-    jobs = [hosts.start(host, "loop.py", "prepared", "--token", "hush" * (host + 1)) for host in range(2)]
+    jobs = [hosts.start(host, "loop.py", "divided", "--token", "hush" * (host + 1)) for host in range(2)]
     for output in finish(jobs, 2):
         assert re.search("error: the model's scale is 4 on .* but 8 on", output)
         assert "hush" not in output

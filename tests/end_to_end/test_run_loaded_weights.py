@@ -6,19 +6,17 @@ from test_run import finish, hosts  # noqa: F401
 
 SCRIPT = """
 import sys, torch, pushreduce
-pushreduce.init()
 model, teacher = torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)
-optimizer = pushreduce.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.01), model, algorithm="auto")
-loader = optimizer.prepare(torch.utils.data.DataLoader(torch.ones(16, 2), batch_size=8))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+step = pushreduce.DividedStep(model, optimizer)
+loader = torch.utils.data.DataLoader(torch.ones(16, 2), batch_size=8)
 for epoch in range(int(sys.argv[1])):
     for batch in loader:
         optimizer.zero_grad()
-        (model(batch) - teacher(batch).detach()).square().mean().backward()
+        step.backward(batch, lambda rows: (model(rows) - teacher(rows).detach()).square().mean())
         optimizer.step()
     if epoch == 1:
         teacher.load_state_dict(torch.load("teacher.pt"))
-with optimizer.consensus():
-    pass
 """
 
 

@@ -49,7 +49,7 @@ def test_a_script_shards_under_mpi(tmp_path):
 
 @pytest.mark.parametrize("hosts", ["2", slow("2,1")])
 def test_the_manuals_script_saves_a_whole_model(hosts, tmp_path):
-    page = (ROOT / "docs" / "your_own_loop.md").read_text()
+    page = (ROOT / "docs" / "named_algorithms.md").read_text()
     (script,) = re.findall(r"<!-- tested: sharding -->\n```python\n(.*?)```", page, flags=re.DOTALL)
     (tmp_path / "script.py").write_text(script)
     succeed(command_on(hosts, "script.py"), tmp_path)

@@ -17,10 +17,12 @@ TRAIN = str(ROOT / "src" / "train.py")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("keyword", "choice", "launcher"),
-    [("", "one machine's steps, except that", "mpirun"), ('pace="own",', "--pace own", "torchrun")],
+    [("", "streaming chose", "mpirun"), ('pace="own",', "--pace own", "torchrun")],
 )
 def test_the_example_uses_every_sample_once_per_epoch(keyword, choice, launcher, tmp_path):
-    script = (ROOT / "examples" / "plain_loop.py").read_text().replace('"auto")', f'"auto", {keyword})')
+    script = (
+        (ROOT / "examples" / "local_steps.py").read_text().replace('"streaming")', f'"streaming", {keyword})')
+    )
     checks = """
 assert optimizer.global_samples == EPOCHS * len(data)
 assert accuracy > 0.85

@@ -13,7 +13,7 @@ from torch.nn.utils import clip_grad_norm_, parameters_to_vector
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
 
-from pushreduce import DistributedOptimizer
+from pushreduce import DistributedOptimizer, DividedBatchSampler
 from pushreduce.algorithms.oracles.global_view import Adam
 from pushreduce.algorithms.pipesgd.oracle import replay
 from pushreduce.algorithms.pipesgd.settings import PipeSGDSettings
@@ -153,26 +153,30 @@ def test_the_updates_and_the_residuals_add_up_to_the_gradients():
     torch.testing.assert_close(sum(SimulatedCluster(2).run(body)), expected)
 
 
-def test_a_prepared_loop_applies_one_machines_clipped_gradients():
-    """The loss is linear, so the delay changes nothing. In some steps the slow rank has no labels, and skips."""
+def test_a_loop_with_a_sampler_applies_one_machines_clipped_gradients():
+    """The loss is linear, so the delay changes nothing. In some steps the slow rank has no labels."""
 
     def body(ranks):
         model = new_model()
-        optimizer = wrap(torch.optim.SGD(model.parameters(), 0.1, momentum=0.9), model, ranks)
+        optimizer = wrap(
+            torch.optim.SGD(model.parameters(), 0.1, momentum=0.9), model, ranks, divide_batches=True
+        )
         loader = DataLoader(range(155), 16)
+        if ranks:
+            loader = DataLoader(
+                range(155), batch_sampler=DividedBatchSampler(range(155), 16, optimizer, shuffle=False)
+            )
         scaler = torch.amp.GradScaler("cpu", init_scale=8.0 if ranks and ranks.rank else 64.0)
         num_rows = 0
-        for number, rows in enumerate(optimizer.prepare(loader) if ranks else loader):
+        for number, rows in enumerate(loader):
             num_rows += len(rows)
             if ranks:
                 ranks.clock.sleep(len(rows) * (1 + 2 * ranks.rank))
-            loss = nn.functional.nll_loss(model(INPUTS[rows]), LABELS[rows].masked_fill(rows % 48 > 36, -100))
-            if loss.isnan():
-                continue
-            scaler.scale(loss).backward()
+            labels = LABELS[rows].masked_fill(rows % 48 > 36, -100)
+            scaler.scale(nn.functional.nll_loss(model(INPUTS[rows]), labels)).backward()
             scaler.unscale_(optimizer)
             clip_grad_norm_(model.parameters(), 1.0 + number % 2)
-            scaler.step(optimizer)
+            scaler.step(optimizer, **{"num_samples": (labels >= 0).sum()} if ranks else {})
             scaler.update()
             optimizer.zero_grad()
         return final_weights(model, optimizer), num_rows

@@ -1,4 +1,4 @@
-"""A prepared loop in which something else than its optimizer adds up the ranks' gradients."""
+"""A loop with a `DividedBatchSampler` in which something else than its optimizer adds up the ranks' gradients."""
 
 import pytest
 import torch
@@ -6,12 +6,12 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader
 
-from pushreduce import DistributedOptimizer, mark_loss
+from pushreduce import DistributedOptimizer, DividedBatchSampler, mark_loss
 
-INPUTS = torch.randn(75, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+INPUTS = torch.randn(72, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 LABELS = INPUTS[:, :3].argmax(1)
 LOSSES = {
-    "class weights": lambda out, labels: cross_entropy(out, labels, out.new_tensor([1, 9, 4])),
+    "mean": cross_entropy,
     "sum and mean": lambda out, labels: (
         mark_loss(cross_entropy(out, labels, reduction="sum"), "sum") + out.mean()
     ),
@@ -31,14 +31,19 @@ def test_the_loss_is_weighed_if_a_pass_mixes_the_gradients_of_ranks(ranks, mixer
         model = nn.Sequential(nn.Linear(4, 8), norm(8), nn.Tanh(), nn.Linear(8, 3)).double()
         parts = [model] if mixer == "SyncBatchNorm" else [model[0], model[3]]
         optimizers = [torch.optim.SGD(each.parameters(), 0.05) for each in parts]
-        loader = DataLoader(range(len(INPUTS)), 15)
+        loader = DataLoader(range(len(INPUTS)), 24)
         if communicator:
             optimizers = [
-                DistributedOptimizer(*each, "allreduce", communicator=communicator)
-                for each in zip(optimizers, parts, strict=True)
+                DistributedOptimizer(
+                    plain, part, "allreduce", communicator=communicator, divide_batches=part is parts[0]
+                )
+                for plain, part in zip(optimizers, parts, strict=True)
             ]
-            loader = optimizers[0].prepare(loader)
+            sampler = DividedBatchSampler(INPUTS, 24, optimizers[0], shuffle=False)
+            loader = DataLoader(loader.dataset, batch_sampler=sampler)
         for rows in loader:
+            if communicator:
+                communicator.clock.sleep(0.002 * len(rows) * (1 + communicator.rank))
             LOSSES[name](model(INPUTS[rows]), LABELS[rows]).backward()
             for each in optimizers:
                 each.step(**({"num_samples": len(rows)} if communicator else {}))

@@ -115,7 +115,7 @@ def test_every_torch_scheduler_changes_the_learning_rate_of_the_update(ranks):
 
 
 def test_reduce_on_plateau_takes_the_mean_over_ranks(ranks):
-    """Follows the example in docs/your_own_loop.md."""
+    """Follows the example in docs/named_algorithms.md."""
 
     def body(communicator):
         model, optimizer = build(communicator, "lasgd", {"tau_max": 3})
@@ -381,7 +381,7 @@ def test_loading_the_state_of_a_plain_optimizer_or_another_algorithm(ranks):
 
 
 def test_an_average_of_models_is_taken_over_the_consensus(ranks):
-    """Follows the example in docs/your_own_loop.md."""
+    """Follows the example in docs/named_algorithms.md."""
 
     def body(communicator):
         model, optimizer = build(communicator, "lasgd", {"tau_max": 2})

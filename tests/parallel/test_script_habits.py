@@ -29,10 +29,7 @@ class Script:
             communicator=communicator,
             **(keywords or OWN),
         )
-        kind = (
-            pushreduce.DividedBatchSampler if "divide_batches" in keywords else pushreduce.SharedBatchSampler
-        )
-        self.sampler = kind(range(NUM_SAMPLES), 4, self.optimizer)
+        self.sampler = pushreduce.SharedBatchSampler(range(NUM_SAMPLES), 4, self.optimizer)
 
     def train(self, batch, steps=True):
         self.model(torch.ones(2)).sum().backward()
@@ -141,38 +138,6 @@ def test_the_length_is_refused_in_a_way_that_progress_bars_understand():
             script.train(batch.tolist())
 
     assert run(habit)[0] == dict.fromkeys(range(NUM_SAMPLES), 1)
-
-
-@pytest.mark.slow_except("keywords0")
-@pytest.mark.parametrize("keywords", [OWN, {"algorithm": "allreduce", "divide_batches": True}])
-def test_sharding_the_loader_again_gets_a_warning(keywords):
-    def habit(script):
-        for batch in islice(script.sampler, script.ranks.rank, None, 2):
-            script.train(batch)
-
-    assert "shards the loader, the other batches are lost" in run(habit, **keywords)[1]
-
-
-@pytest.mark.parametrize("drops", [False, True])
-def test_dropping_the_gradients_at_the_end_of_an_epoch_gets_a_warning(drops):
-    def habit(script):
-        for _ in range(2):
-            if drops:
-                script.optimizer.zero_grad()
-            for index, batch in enumerate(script.sampler):
-                script.train(batch, steps=index % 3 == 2)
-
-    said = run(habit)[1]
-    assert "has dropped the gradients of the last ones" in said if drops else not said
-
-
-def test_an_epoch_without_training_gets_a_warning():
-    def habit(script):
-        list(script.sampler)
-        for batch in script.sampler:
-            script.train(batch)
-
-    assert "were drawn without any training" in run(habit)[1]
 
 
 @pytest.mark.slow_except("by hand-True")

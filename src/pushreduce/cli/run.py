@@ -7,7 +7,7 @@
     pushreduce run --ddp --hosts node0,node1 train.py --its --own --options
     horovodrun -np 32 pushreduce run --ddp --algorithm lasgd train.py
 
-A script with the Trainer of Transformers or Lightning needs no change. A plain loop needs the lines of `prepare`.
+A script with the Trainer of Transformers or Lightning needs no change. A plain loop needs a `pushreduce.DividedStep`.
 With --ddp, a script for torchrun and DistributedDataParallel needs none.
 With --ssh, this terminal copies the working directory, starts all hosts, and fetches the results.
 With --hosts, start the same command on each machine, with the same PUSHREDUCE_SECRET.

@@ -3,8 +3,8 @@
 Accelerate runs its usual multi-process code on the process group of `pushreduce.init()`. Scripts need not import this
 module, because `optimizer/trainers.py` loads it.
 
-If the ranks divide each batch, each computes a part of one machine's batch, in proportion to its speed. The script then
-takes its batches from the loader that `optimizer.prepare` returns.
+Under local steps, a script may take its batches from the loader that `optimizer.prepare` returns. Each rank then
+computes a part of one machine's batch.
 
 Importing this module replaces the functions of Accelerate that are listed at its end. Each replacement receives the
 replaced function as `original`, followed by the arguments of the call. For a method, the first of these is
@@ -37,8 +37,8 @@ from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.integrations.accelerate_loader import AcceleratedLoader
 from pushreduce.integrations.unsupported import refuse_in_trainer
 from pushreduce.optimizer import process, trainers
+from pushreduce.optimizer.batches.dealer import EqualParts
 from pushreduce.optimizer.batches.loader import PreparedLoader
-from pushreduce.optimizer.batches.loop.divided_loop import DividedLoop
 from pushreduce.optimizer.divided_sampler import DividedBatchSampler
 from pushreduce.optimizer.guards.ddp import PassiveDDP
 from pushreduce.optimizer.optimizer import DistributedOptimizer
@@ -138,11 +138,10 @@ def _follow_divided_batches(accelerator: Accelerator, optimizer: DistributedOpti
         return
     for scheduler in accelerator._schedulers:
         scheduler.split_batches = True  # Otherwise it advances once for every rank.
-    divider = optimizer.batches.divider
-    has_prepared_loader = isinstance(divider, DividedLoop) and divider.has_loader
+    has_prepared_loader = isinstance(optimizer.batches.divider, EqualParts)
     if has_prepared_loader and _was_made_late(optimizer, accelerator):
         raise UsageError(
-            "Accelerate has prepared the model or the optimizer for equal parts of a batch: make the "
+            "Accelerate has prepared the model or the optimizer for batches of its own: make the "
             "DistributedOptimizer and call its prepare() before accelerator.prepare()"
         )
 

@@ -5,28 +5,38 @@ from __future__ import annotations
 from collections.abc import Iterator
 from copy import copy
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from accelerate.data_loader import prepare_data_loader, skip_first_batches
 from accelerate.utils import recursively_apply, send_to_device
 
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.integrations.held_batches import Held, looking_ahead
+from pushreduce.optimizer.batches.divided_loader import DividedLoader
 from pushreduce.optimizer.batches.loader import PreparedLoader, reads_whole_batches
-from pushreduce.optimizer.batches.loop.divided_loader import DividedLoader
-from pushreduce.optimizer.batches.weighing import LocalBatchInfo
+from pushreduce.optimizer.batches.parts import Part
 from pushreduce.optimizer.collectives.tensors import gather
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
 
 
+class Held(NamedTuple):
+    """The data that the script holds, with what Accelerate needs to know about it."""
+
+    batch: Any
+    part: Part
+    is_last: bool = False
+    """Whether no batch follows in this iteration."""
+    loader_state: Any = None
+    """The loader's state just after it had loaded this batch."""
+
+
 class AcceleratedLoader:
     """A loader that yields this rank's part of each batch, and otherwise looks like Accelerate's on one process.
 
-    For example, with 100 batches of 32 rows and one rank three times as fast as the other, the loader has the length
-    100 on both ranks. It yields about 24 rows at a time on the fast one, and 8 on the slow one.
+    For example, with 100 batches of 32 rows, the loader has the length 100 on both of two ranks, and yields 16 rows at
+    a time.
 
     Args:
         prepared: The result of `optimizer.prepare`. Its `original` is the script's loader of whole batches.
@@ -47,8 +57,8 @@ class AcceleratedLoader:
     ) -> None:
         if not isinstance(prepared, DividedLoader):
             raise UsageError(
-                'Accelerate needs ranks that take the same steps: remove pace="own" or join, so that they divide '
-                "each batch by their speeds"
+                'Accelerate needs ranks that take the same steps: remove pace="own" or join, so that each gets a '
+                "part of every batch"
             )
         self.use_stateful_dataloader = accelerator.use_stateful_dataloader
         if self.use_stateful_dataloader and not hasattr(prepared, "state_dict"):
@@ -71,7 +81,7 @@ class AcceleratedLoader:
         self._is_non_blocking = accelerator.non_blocking
         self._num_skipped = 0
         """The number of batches that an iteration loads and discards at its start."""
-        self._held = Held(None, LocalBatchInfo(1, 1))
+        self._held = Held(None, Part(1, 1))
         """The batch that the script has received last, or a placeholder before the first one."""
 
     def __iter__(self) -> Iterator[Any]:
@@ -91,12 +101,15 @@ class AcceleratedLoader:
         finally:
             whole.gradient_state._remove_dataloader(self)
 
-    def _skip_and_look_ahead(
-        self, local_batches: Iterator[tuple[LocalBatchInfo, Any]]
-    ) -> Iterator[tuple[LocalBatchInfo, Held]]:
+    def _skip_and_look_ahead(self, parts: Iterator[tuple[Part, Any]]) -> Iterator[tuple[Part, Held]]:
         """Drops the batches that are to be skipped, and notes for each other one whether it is the last."""
-        read_state = self._prepared.state_dict if self.use_stateful_dataloader else lambda: None
-        return looking_ahead(islice(local_batches, self._num_skipped, None), read_state)
+        parts = islice(parts, self._num_skipped, None)
+        following = next(parts, None)
+        while following is not None:
+            part, batch = following
+            state = self._prepared.state_dict() if self.use_stateful_dataloader else None
+            following = next(parts, None)
+            yield part, Held(batch, part, following is None, state)
 
     @property
     def end_of_dataloader(self) -> bool:
@@ -114,8 +127,9 @@ class AcceleratedLoader:
             rest._num_skipped += num_batches
         else:
             # `base_dataloader` is the `DataLoader` in Accelerate's wrapper, whose batch sampler skips the
-            # batches. The new loader shares `loop`, which decides how the ranks divide each batch.
-            rest._prepared = DividedLoader(rest._whole.base_dataloader, self._prepared.loop)
+            # batches. The new loader shares the dealer and the seed, and so has the same order.
+            prepared = self._prepared
+            rest._prepared = DividedLoader(rest._whole.base_dataloader, prepared.dealer, prepared.shared_seed)
         return rest
 
     def gather(self, tensors: Any) -> Any:
@@ -126,14 +140,14 @@ class AcceleratedLoader:
         If this rank holds the whole batch, it returns its own tensors. There is one exception. When all ranks compute
         a batch that is too small to divide, tensors without an entry for each row, such as the loss, are gathered.
         """
-        local_batch = self._held.local_batch
-        coordinator = self._prepared.loop.worker.coordinator
+        part = self._held.part
+        coordinator = self._prepared.dealer.worker.coordinator
 
         def gather_one(tensor: torch.Tensor) -> torch.Tensor:
             local: torch.Tensor = torch.atleast_1d(tensor.detach())
-            has_whole_batch = local_batch.num_rows == local_batch.rows_of_batch
-            has_entry_per_row = tensor.shape[:1] == (local_batch.num_rows,)
-            is_only_copy = local_batch.num_copies == 1  # Otherwise other ranks compute these same rows.
+            has_whole_batch = part.num_rows == part.rows_of_batch
+            has_entry_per_row = tensor.shape[:1] == (part.num_rows,)
+            is_only_copy = part.num_copies == 1  # Otherwise other ranks compute these same rows.
             # Gathering an entry for each row from several copies would repeat all rows.
             if has_whole_batch and (is_only_copy or has_entry_per_row):
                 return local
@@ -152,7 +166,7 @@ class AcceleratedLoader:
     def load_state_dict(self, state: Any) -> None:
         """Loads a state, and forgets the current batch, whose state `state_dict` would otherwise return."""
         self._prepared.load_state_dict(state)
-        self._held = Held(None, LocalBatchInfo(1, 1))
+        self._held = Held(None, Part(1, 1))
 
     def __len__(self) -> int:
         return len(self._whole)

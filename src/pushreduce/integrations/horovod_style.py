@@ -176,6 +176,7 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int =
     # Only a `DistributedOptimizer`, or an optimizer that one wraps, has a keeper of the algorithm's state.
     if (keeper := keeper_of(optimizer)) is not None:
         keeper.worker.request_restart()
+        keeper.completed_epochs = process.own_communicator().allgather(keeper.completed_epochs)[0]
 
 
 def _wait_for_rank_0(name: str, root_rank: int) -> None:

@@ -4,8 +4,8 @@ Every rank runs its own `Trainer`. The strategy tells Lightning the rank of the 
 calls, and makes it validate and save the consensus model. Without another launcher, Lightning's own starts one rank
 per device. Libraries such as torchmetrics use the process group of `pushreduce.init()`.
 
-The consensus is usually the mean of the ranks' models. If the ranks divide each batch, all draw the same batches, and
-each computes a part of the rows.
+The consensus is usually the mean of the ranks' models. With `divide_batches=True`, all ranks draw the same batches,
+and take the steps of `DividedStep` (`lightning_fit.py`).
 """
 
 from __future__ import annotations
@@ -18,12 +18,14 @@ from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch.utils.data import DataLoader
 
 from pushreduce.settings.error_text import explain_missing_extras
 
 with explain_missing_extras():
     from lightning.fabric.plugins import CheckpointIO
     from lightning.fabric.plugins.environments import LightningEnvironment, TorchElasticEnvironment
+    from lightning.fabric.utilities.data import _auto_add_worker_init_fn
     from lightning.fabric.utilities.rank_zero import rank_zero_only
     from lightning.pytorch.accelerators import CUDAAccelerator
     from lightning.pytorch.callbacks import Callback, Checkpoint, EarlyStopping, ProgressBar, Timer
@@ -32,6 +34,7 @@ with explain_missing_extras():
     from lightning.pytorch.trainer.states import RunningStage, TrainerFn
     from lightning.pytorch.utilities.model_helpers import is_overridden
 
+from pushreduce import algorithms
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices import gpus
 from pushreduce.communication.runtime.launch import (
@@ -41,9 +44,9 @@ from pushreduce.communication.runtime.launch import (
     is_torchrun,
     this_launch,
 )
+from pushreduce.gradients.named_algorithm import Synchroniser, synchroniser_for
 from pushreduce.integrations.lightning_consensus import ConsensusStrategy
-from pushreduce.integrations.lightning_fit import SKIPPED, DividedFit
-from pushreduce.integrations.lightning_loader import TrainingLoader
+from pushreduce.integrations.lightning_fit import DividedFit, share_generators, unsharded
 from pushreduce.integrations.lightning_names import check_names
 from pushreduce.optimizer import process
 from pushreduce.optimizer.optimizer import DistributedOptimizer
@@ -129,10 +132,11 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
     does for DDP.
 
     - Each rank's data loaders get their share of the data as under DDP, unless you set `use_distributed_sampler=False`.
-      With `divide_batches=True`, the ranks instead divide each batch of the training loader by their speeds.
+      With `divide_batches=True`, every rank instead loads whole batches, and they take the steps of `DividedStep`.
     - Validation, checkpoints and `on_train_epoch_end` use the consensus model, and the module holds it after `fit`.
     - Only rank 0 writes checkpoints.
-    - When one rank stops training, the others stop too.
+    - When one rank stops training, the others stop too. With `divide_batches=True`, a callback that stops in the
+      middle of an epoch must do so on all ranks.
 
     Log with `sync_dist=True` every metric that drives a decision, such as early stopping, the choice of the best
     checkpoint or `ReduceLROnPlateau`, so that all ranks decide from the same value.
@@ -162,8 +166,10 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         self, *, worker: Any = "process", checkpoint_io: CheckpointIO | None = None, **arguments: Any
     ) -> None:
         super().__init__(worker, arguments, cluster_environment=_Ranks(), checkpoint_io=checkpoint_io)
-        self._divided: DividedFit | None = None
-        """The changes to the running fit if its ranks divide each batch, and otherwise None."""
+        self._divides = bool(arguments.get("divide_batches"))
+        """Whether the ranks divide each step. The module's own `DistributedOptimizer` may ask for that too."""
+        self._changes = ExitStack()
+        """The changes to the running fit, which `teardown` undoes."""
         self.num_nodes = 1  # The trainer overwrites this with its own `num_nodes`.
         if _has_launcher():
             self._connect()
@@ -230,83 +236,72 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
     def _distribute_loader(self, dataloader: object, shuffle: bool, mode: RunningStage) -> object:
         """Returns the loader of this rank's data. It replaces the method with which Lightning shards a loader.
 
-        If the ranks divide each batch, the training loader becomes a `TrainingLoader`. Lightning shards all others.
+        If the ranks divide each step, the training loader stays whole. Lightning shards all others.
         """
         trainer = self.lightning_module.trainer
-        divides_batches = self._divided is not None or self._arguments.get("divide_batches")
-        if mode != RunningStage.TRAINING or not divides_batches:
+        if mode != RunningStage.TRAINING or not self._divides:
             connector = trainer._data_connector
             # The class still has Lightning's method, which `setup_environment` has hidden on the object.
             return type(connector)._prepare_dataloader(connector, dataloader, shuffle, mode)
-        loader = TrainingLoader(dataloader, trainer)
-        if self._divided is not None:  # Otherwise there is no optimizer yet, and `_divide_batches` does this.
-            loader.prepare_with(self._only_optimizer)
-        return loader
+        if isinstance(dataloader, DataLoader):
+            # Under `seed_everything(workers=True)`, Lightning would seed each rank's workers differently.
+            _auto_add_worker_init_fn(dataloader, rank=0)
+        return unsharded(dataloader, trainer.fit_loop.epoch_progress.current.processed)
 
     def setup(self, trainer: Trainer) -> None:
         """Sets up a run of the trainer. For a fit, it also wraps the optimizers and adds the `_FirstCallback`."""
         self._is_fitting = trainer.state.fn == TrainerFn.FITTING
         if self._is_fitting and self._layer_sync is not None:  # sync_batchnorm=True
             self.model = self._layer_sync.apply(self.model)
+        if self._is_fitting and self._divides:
+            share_generators(trainer)  # `configure_optimizers` may begin to load the data.
         super().setup(trainer)
         if not self._is_fitting:  # The optimizers of an earlier fit are closed.
             return
         self.synchronisers = []
         self.follow_optimizers(trainer)  # This wraps the optimizers, and lists them in `_running`.
-        was_given_divide_batches = any(optimizer.batches.is_announced for optimizer in self._running)
-        if was_given_divide_batches:
-            self._divide_batches(trainer)
+        wrappers = [each for each in self._running if isinstance(each, DistributedOptimizer)]
+        if self._divides or any(wrapper.batches.is_announced for wrapper in wrappers):
+            self._divide_steps(trainer)
         # With a process group, Lightning would broadcast a signal flag before every batch, for which all ranks wait.
         trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
         if not any(isinstance(callback, _FirstCallback) for callback in trainer.callbacks):
             trainer.callbacks.insert(0, _FirstCallback())
 
-    def _divide_batches(self, trainer: Trainer) -> None:
-        """Makes this fit divide each batch, and gives the optimizer to any existing training loader.
+    def _wrap(self, optimizer: torch.optim.Optimizer) -> Synchroniser:
+        if not self._arguments.get("divide_batches") or isinstance(optimizer, DistributedOptimizer):
+            return super()._wrap(optimizer)
+        settings = {name: value for name, value in self._arguments.items() if name != "divide_batches"}
+        algorithm = settings.pop("algorithm", algorithms.DEFAULT)
+        if self._worker != "process":
+            settings["worker"] = self._worker
+        ranks = process.own_communicator()
+        return synchroniser_for(self.lightning_module, optimizer, ranks, algorithm, settings)
 
-        Lightning loads the data this early if, for example, `configure_optimizers` asks for the number of
-        steps. UsageError is raised if the strategy did not know then that the batches would be divided.
-        """
-        self._divided = DividedFit(trainer, self._gather)
-        if (loaded := trainer.fit_loop._combined_loader) is None:
-            return
-        # If the strategy has no arguments, `divide_batches` comes from the script's own optimizer, so
-        # `_distribute_loader` did not know that it must make a `TrainingLoader`.
-        if not self._arguments:
+    def _divide_steps(self, trainer: Trainer) -> None:
+        """Makes the ranks divide each step of this fit."""
+        if len(self.optimizers) != 1:
             raise UsageError(
-                "the training data was loaded before the strategy knew of divide_batches=True: move that to "
-                "PushReduceStrategy, and return the plain optimizer from configure_optimizers"
+                "divide_batches=True needs exactly one optimizer: remove it, or combine the optimizers"
             )
-        loader = loaded.flattened[0]  # A `TrainingLoader` refuses to be read if there are others beside it.
-        loader.prepare_with(self._only_optimizer)
-
-    @property
-    def _only_optimizer(self) -> DistributedOptimizer:
-        """The optimizer of a fit whose batches are divided. `DividedFit` refuses to start with several."""
-        return self._running[0]
-
-    def batch_to_device(self, *arguments: Any, **keywords: Any) -> Any:
-        """Moves a batch to the device. With divided batches, it first reports the batch to `DividedFit`."""
-        if self._divided is not None:
-            self._divided.begin_batch()
-        return super().batch_to_device(*arguments, **keywords)
-
-    def training_step(self, *arguments: Any, **keywords: Any) -> Any:
-        """Runs the module's `training_step`.
-
-        With divided batches and automatic optimization, it passes a None on to `DividedFit` as `SKIPPED`,
-        because Lightning would refuse a None on several ranks.
-        """
-        output = super().training_step(*arguments, **keywords)
-        may_skip = self._divided is not None and self.lightning_module.automatic_optimization
-        return SKIPPED if output is None and may_skip else output
+        if not self._divides:  # The request comes from the module's own optimizer.
+            # Lightning loads the data this early if, for example, `configure_optimizers` asks for the number of steps.
+            if trainer.fit_loop._combined_loader is not None:
+                raise UsageError(
+                    "the training data was loaded before the strategy knew of divide_batches=True: move that to "
+                    "PushReduceStrategy, and return the plain optimizer from configure_optimizers"
+                )
+            self._divides = True
+            share_generators(trainer)
+        self._changes.enter_context(DividedFit(trainer).installed())
 
     @contextmanager
     def block_backward_sync(self) -> Iterator[None]:
         """Turns off gradient averaging during the backward passes that only accumulate gradients."""
         with ExitStack() as stack:
             for optimizer in self.optimizers:
-                stack.enter_context(optimizer.no_sync())
+                if isinstance(optimizer, DistributedOptimizer):
+                    stack.enter_context(optimizer.no_sync())
             yield
 
     # -- collective calls ------------------------------------------------------------------------------------------
@@ -319,8 +314,8 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         Args:
             purpose: The name of the call. If the ranks make conflicting calls, all raise an error.
             value: This rank's value.
-            needs_all: If it is False, the result leaves out the ranks that are waiting at the end of a step
-                or an epoch, or before a validation.
+            needs_all: If it is False, the result leaves out the ranks that are waiting at the end of an
+                epoch, or before a validation.
         """
         values = self._sync_points.all_gather_object(purpose, value, needs_all=needs_all)
         if values is None:
@@ -348,7 +343,7 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         """Returns the mean, sum, maximum or minimum of a tensor or a number over the ranks.
 
         As under DDP's strategy, a tensor is also overwritten with the result, and stays in its autograd graph.
-        Ranks that are waiting at the end of a step or an epoch, or before a validation, are left out. A
+        Ranks that are waiting at the end of an epoch, or before a validation, are left out. A
         `reduce_op` of None also means the mean.
         """
         if _is_subgroup(group):
@@ -407,7 +402,6 @@ class PushReduceStrategy(ConsensusStrategy, ParallelStrategy):
         """Undoes the conversion for `sync_batchnorm=True` and the changes for divided batches, if any."""
         if self._is_fitting and not self._has_failed and self._layer_sync is not None:
             self.model = self._layer_sync.revert(self.model)
-        if self._divided is not None:
-            self._divided.close()
-        self._divided = None
+        self._changes.close()
+        self._divides = bool(self._arguments.get("divide_batches"))
         super().teardown()

@@ -1,111 +1,141 @@
-"""Adapts Lightning's training step to ranks that divide each batch, so that each computes a part of its rows."""
+"""Lets a Lightning trainer that sees all ranks take the divided steps of `lightning_steps`.
+
+In training, every rank has the whole batch, and gets what all ranks' passes have logged. Lightning and torchmetrics
+must therefore not add up the ranks' values. In a validation, each rank has its own data as under DDP, so they must.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
+from lightning.fabric.utilities.seed import _collect_rng_states, _set_rng_states
 from lightning.pytorch.loops.optimization.automatic import ClosureResult
-from lightning.pytorch.tuner.lr_finder import _LRCallback
+from lightning.pytorch.trainer import call
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
-from pushreduce.communication.interface.errors import UsageError
-from pushreduce.integrations.lightning_metrics import DividedMetrics, weighted_mean
-from pushreduce.integrations.sync_points import END_OF_STEP
-from pushreduce.optimizer.batches.loss_terms import mark_loss
+from pushreduce.integrations.lightning_steps.metric_states import is_never_available, metrics_of
+from pushreduce.integrations.lightning_steps.package import Package
+from pushreduce.integrations.lightning_steps.steps import DividedSteps
+from pushreduce.optimizer.batches.loader import changed
+from pushreduce.overrides import overriding, wrapping
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
 
-SKIPPED = object()
+_SKIPPED = object()
 """The stand-in for a None from `training_step`, which Lightning refuses on several ranks."""
 
 
 class DividedFit:
-    """One rank's changes to a fit whose ranks divide each batch. They last until `close`.
+    """One rank's changes to a fit whose ranks divide each step."""
 
-    The object takes the place of Lightning's `ClosureResult` class, so each result of `training_step` passes through
-    `from_training_step_output`.
-
-    A `training_step` that logs with `sync_dist=True` makes a collective call, which a rank misses if it returns early.
-    The ranks therefore also wait for each other at the end of each `training_step`. They stop waiting there once a step
-    has returned a loss on some rank and has logged such a metric on none. They resume when a step logs one again.
-
-    Args:
-        trainer: Lightning's trainer.
-        gather: Takes the name of a collective call and this rank's value, and returns the values of all
-            ranks. With `needs_all=False`, it leaves out ranks that wait at `END_OF_STEP` or have no batch.
-    """
-
-    def __init__(self, trainer: Trainer, gather: Callable[..., list[Any]]) -> None:
-        if len(trainer.optimizers) != 1:
-            raise UsageError(
-                "divide_batches=True needs exactly one optimizer: remove it, or combine the optimizers"
-            )
-        if trainer.gradient_clip_algorithm == "value":
-            raise UsageError('divide_batches=True can clip the mean gradient only by its norm: use "norm"')
+    def __init__(self, trainer: Trainer) -> None:
         self._trainer = trainer
-        self._gather = gather
-        self._has_logged = False
-        """Whether this rank has reduced a metric in the current `training_step`."""
-        self._may_log = True
-        """Whether `training_step` may reduce a metric, because the last one did, or returned None on all ranks."""
-        self._metrics = DividedMetrics(trainer.fit_loop.epoch_loop, self._gather_logged)
-        trainer.fit_loop.epoch_loop.automatic_optimization.output_result_cls = self
+        self._steps = DividedSteps(Package("lightning.pytorch"), trainer)
+        self._unsynced = ExitStack()
+        """What restores those metrics of torchmetrics that must not add up the ranks' states at present."""
+        self._updates_before_validation: dict[str, int] = {}
+        """The number of updates of each such metric, by its path in the module."""
 
-    def begin_batch(self) -> None:
-        """Tells the metrics about this rank's part of a new training batch, and tells Lightning if it is the last one.
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """Returns the context in which the trainer's loops run."""
+        loop = self._trainer.fit_loop.epoch_loop
+        with (
+            self._steps.installed(),
+            wrapping(call, _call_callback_hooks=self._call_callbacks),
+            wrapping(self._trainer.strategy, training_step=self._training_step),
+            wrapping(loop._results, log=self._log),
+            overriding(loop.automatic_optimization, output_result_cls=self),
+            self._unsynced,
+        ):
+            yield
 
-        The strategy calls it whenever a batch moves to the device. Calls from validation or a script's hook do nothing.
-        """
-        # Lightning keeps the name of the hook that it is running in `_current_fx_name`.
-        if self._trainer.training and self._trainer.lightning_module._current_fx_name == "batch_to_device":
-            # This is the fit's only loader, a `TrainingLoader`. It sets Lightning's flag for the last batch.
-            (loader,) = self._trainer.fit_loop._combined_loader.flattened
-            self._metrics.local_batch = loader.begin_batch()
+    def _call_callbacks(
+        self, original: Callable[..., None], trainer: Trainer, hook: str, *arguments: Any, **keywords: Any
+    ) -> None:
+        """Wraps Lightning's `_call_callback_hooks`. A callback would be dropped by the learning-rate finder."""
+        if trainer is self._trainer:  # The wrapped function is global, so other trainers call it too.
+            self._before(hook)
+        original(trainer, hook, *arguments, **keywords)
 
-    def _gather_logged(self, purpose: str, value: Any) -> list[Any]:
-        """Gathers a logged value from the ranks that have one, and sets `_has_logged` during `training_step`."""
-        self._has_logged |= self._trainer.lightning_module._current_fx_name == "training_step"
-        return self._gather(purpose, value, needs_all=False)
+    def _before(self, hook: str) -> None:
+        """Does what the ranks must do together before Lightning calls a hook of its callbacks."""
+        match hook:
+            case "on_train_epoch_start":
+                share_generators(self._trainer)
+            case "on_train_batch_start":
+                self._keep_from_syncing(self._updates().keys())
+            case "on_validation_start":
+                self._steps.before_validation()
+                self._keep_from_syncing(())
+                self._updates_before_validation = self._updates()
+            case "on_validation_end":
+                # The hooks at the end of the epoch may compute the metrics of both training and validation.
+                untouched = self._updates().items() & self._updates_before_validation.items()
+                self._keep_from_syncing(dict(untouched).keys())
+            case "on_train_epoch_end":
+                self._steps.run_held_everywhere()
+
+    # -- skipped batches ---------------------------------------------------------------------------------------------
+
+    def _training_step(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        output = original(*arguments, **keywords)
+        is_automatic = self._trainer.lightning_module.automatic_optimization
+        return _SKIPPED if output is None and is_automatic else output
 
     def from_training_step_output(self, output: Any, normalize: int) -> Any:
-        """Converts the result of `training_step` to a `ClosureResult`. It may be collective.
+        """Takes the place of the same method of Lightning's `ClosureResult`."""
+        return ClosureResult.from_training_step_output(None if output is _SKIPPED else output, normalize)
 
-        During `lr_find`, the result reports the loss of the whole batch instead of the loss of this rank's local batch.
+    # -- logged values -----------------------------------------------------------------------------------------------
 
-        Args:
-            output: The loss, `SKIPPED`, or a mapping with the "loss" and perhaps the "num_samples" that it averages.
-            normalize: The number of accumulated batches, by which Lightning divides the loss.
-        """
-        if output is SKIPPED:
-            output = None
-        elif isinstance(output, Mapping) and all(
-            output.get(key) is not None for key in ("loss", "num_samples")
-        ):
-            # The mark leaves the value as it is. It tells the optimizer how many samples the loss averages,
-            # from which the optimizer finds the weight of this rank's gradient.
-            output = {**output, "loss": mark_loss(output["loss"], output["num_samples"])}
-        if self._may_log or self._has_logged:
-            # A rank that has returned early waits here while the others reduce their metrics without it.
-            reports = self._gather(END_OF_STEP, [self._has_logged, output is None])
-            have_logged, have_skipped = zip(*reports, strict=True)
-            self._may_log = any(have_logged) or all(have_skipped)
-            self._has_logged = False
-        result = ClosureResult.from_training_step_output(output, normalize)
-        is_in_lr_find = any(isinstance(callback, _LRCallback) for callback in self._trainer.callbacks)
-        if is_in_lr_find:
-            result.loss = self._loss_of_batch(result.loss)  # The suggested learning rate depends on it.
-        return result
+    def _log(self, original: Callable[..., None], hook: str, *arguments: Any, **options: Any) -> None:
+        """Wraps the training loop's record of `self.log`, so that `sync_dist` counts a whole batch only once."""
+        is_merged = hook == "training_step"  # All ranks have the same value already.
+        original(
+            hook, *arguments, **options | {"sync_dist_fn": _unchanged if is_merged else self._mean_for_sum}
+        )
 
-    def _loss_of_batch(self, loss: Any) -> Any:
-        """Returns the mean of the ranks' losses, weighted by rows, or None if `loss` is None. It is collective."""
-        # A rank without a loss must still take part, so it sends the weight 0.
-        loss_and_rows = [0.0, 0] if loss is None else [float(loss), self._metrics.local_batch.num_rows]
-        mean = weighted_mean(self._gather("the loss of lr_find", loss_and_rows))
-        return None if loss is None else loss.new_tensor(mean)
+    def _mean_for_sum(self, value: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+        return self._trainer.strategy.reduce(value, group, "mean" if reduce_op == "sum" else reduce_op)
 
-    def close(self) -> None:
-        """Restores Lightning's own handling of metrics and of the results of `training_step`."""
-        self._metrics.close()
-        # Deleting the object's attribute uncovers that of its class, which is `ClosureResult`.
-        del self._trainer.fit_loop.epoch_loop.automatic_optimization.output_result_cls
+    def _updates(self) -> dict[str, int]:
+        """Returns how often each of the module's metrics has been updated, by its path."""
+        return {path: each._update_count for path, each in metrics_of(self._trainer.lightning_module).items()}
+
+    def _keep_from_syncing(self, paths: Iterable[str]) -> None:
+        """Lets all metrics but these add up the ranks' states."""
+        self._unsynced.close()
+        for metric in map(self._trainer.lightning_module.get_submodule, paths):
+            self._unsynced.enter_context(overriding(metric, distributed_available_fn=is_never_available))
+
+
+def _unchanged(value: Any, **_: Any) -> Any:
+    return value
+
+
+def share_generators(trainer: Trainer) -> None:
+    """Gives all ranks the global generators of rank 0, from which the loaders draw. It is collective."""
+    _set_rng_states(trainer.strategy.broadcast(_collect_rng_states(include_cuda=False)))
+
+
+def unsharded(loader: object, epoch: int) -> object:
+    """Returns the training loader, or a copy that reads all the data if a `DistributedSampler` shards it.
+
+    The copy begins with the order of `epoch`. A subclass of that sampler, or a loader without a `batch_size`,
+    is left as it is.
+    """
+    if not isinstance(loader, DataLoader) or loader.batch_size is None:
+        return loader
+    of_rank = loader.sampler
+    if type(of_rank) is not DistributedSampler or of_rank.num_replicas == 1:
+        return loader
+    whole = DistributedSampler[int](
+        loader.dataset, num_replicas=1, rank=0, shuffle=of_rank.shuffle, seed=of_rank.seed
+    )
+    whole.set_epoch(epoch)  # Lightning does that only after it has begun to load the first epoch.
+    batches = BatchSampler(whole, loader.batch_size, loader.drop_last)
+    return changed(loader, sampler=whole, batch_sampler=batches)

@@ -30,8 +30,7 @@ from pushreduce.optimizer.optimizer import DistributedOptimizer
 _END = "the end of training"
 _END_OF_EPOCH = "the end of an epoch"
 VALIDATION = "validation"
-END_OF_STEP = "the end of training_step"
-_WAITING_PURPOSES = (_END_OF_EPOCH, VALIDATION, END_OF_STEP)
+_WAITING_PURPOSES = (_END_OF_EPOCH, VALIDATION)
 """The purposes with which a rank that has no batch to compute may wait for ranks that still have one."""
 
 
@@ -51,7 +50,7 @@ class SyncPoints:
 
     - All ranks have the same purpose. They exchange their values.
     - Some rank has called `end`. The others get None and set `others_ended`, and must then call `end` too.
-    - Some ranks have no batch to compute, and wait at the end of a step or an epoch, or before a validation. If the
+    - Some ranks have no batch to compute, and wait at the end of an epoch, or before a validation. If the
       others agree on a purpose with `needs_all=False`, those exchange their values, and the rest keep waiting.
     - In any other case, all ranks raise an error.
 

@@ -1,31 +1,30 @@
-"""`DividedBatchSampler`, which divides batches of its own order for a loader that has not been prepared."""
+"""`DividedBatchSampler`, which gives each rank a part of every batch that follows its speed."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sized
 
-import numpy as np
 from torch.utils.data import Sampler
 
 from pushreduce.algorithms.worker.membership.description import describe_samples
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.optimizer.batches.loop.iterations import Iteration
-from pushreduce.optimizer.batches.sampler_use import BatchUse
-from pushreduce.optimizer.batches.weighing import LocalBatchInfo
+from pushreduce.optimizer.batches.dealer import PartsBySpeed
+from pushreduce.optimizer.batches.parts import Part
 from pushreduce.optimizer.optimizer import DistributedOptimizer
 from pushreduce.optimizer.sampler import claim_optimizer, order_of_epoch
 
 
 class DividedBatchSampler(Sampler[list[int]]):
-    """Divides each batch of a job among the ranks by their speeds, so that together they take one machine's steps.
+    """Divides each batch of a job among the ranks by their speeds.
 
     Pass it to a `DataLoader` as `batch_sampler`. All ranks get equally many batches, so `len(loader)`, schedulers and
     collective calls work as on one machine. Every rank needs all the data, and computes at least one sample of each
     batch. Create one sampler for each optimizer, on all ranks.
 
-    A sampler cannot see which batch the script holds, so call `step(num_samples=len(inputs))`.
-    `DistributedOptimizer.prepare` needs neither that nor this class.
+    Each rank's gradient counts by the `num_samples` of its step, so call `step(num_samples=len(inputs))`. If the loss
+    is a mean over tokens, pass their number instead. All ranks must take every step. Unlike `DividedStep`, the sampler
+    cannot verify that this gives one machine's model, but each rank loads only its own samples.
 
     Args:
         dataset: The training data, or a sampler of its indices. It must be the same on all ranks,
@@ -64,10 +63,10 @@ class DividedBatchSampler(Sampler[list[int]]):
         self._shuffle = shuffle
         self._seed = seed
         self._length = len(dataset) // batch_size if drop_last else math.ceil(len(dataset) / batch_size)
-        self._loop = optimizer.batches.divide_in_loop(batch_size, has_loader=False)
+        self._dealer = optimizer.batches.deal_with(PartsBySpeed, batch_size)
         self._epoch = 0
-        self._steps_at_epoch = 0
-        self._use = BatchUse(worker, type(self).__name__)
+        self._first_iteration: int | None = None
+        """The dealer's number of epochs at the first iteration since `set_epoch`."""
         self.sizes: set[int] = set()
         """The sizes of the local batches that this rank has been given."""
 
@@ -78,27 +77,26 @@ class DividedBatchSampler(Sampler[list[int]]):
 
     def set_epoch(self, epoch: int) -> None:
         """Selects the order of the next iteration. A run that may be resumed calls it before every epoch."""
-        self._loop.before_call()
         self._epoch = epoch
-        self._steps_at_epoch = self._loop.shares.num_steps
+        self._first_iteration = None
 
     def __len__(self) -> int:
         return self._length
 
     def __iter__(self) -> Iterator[list[int]]:
-        iteration = self._loop.begin_iteration(None)
-        # All ranks begin an epoch after the same step, whatever other iterations some of them have made.
-        epoch = self._epoch + ((self._loop.shares.num_steps - self._steps_at_epoch) << 32)
-        order = order_of_epoch(self._dataset, epoch, self._seed, self._shuffle)
-        yield from self._use.watch(
-            self._loop.iterations.hand_out(iteration, self._local_batches(iteration, order))
-        )
+        yield from self._dealer.hand_out(self._parts())
 
-    def _local_batches(
-        self, iteration: Iteration, order: np.ndarray
-    ) -> Iterator[tuple[LocalBatchInfo, list[int]]]:
+    def _parts(self) -> Iterator[tuple[Part, list[int]]]:
+        dealer = self._dealer
+        if self._first_iteration is None:
+            self._first_iteration = dealer.num_epochs
+        # Every epoch has its own order, also if the script does not call `set_epoch`.
+        epoch = self._epoch + ((dealer.num_epochs - self._first_iteration) << 32)
+        order = order_of_epoch(self._dataset, epoch, self._seed, self._shuffle)
+        first_number = dealer.begin_iteration(self._length)
+        dealer.first_batch = f"{epoch} {first_number}"
         for index in range(self._length):
             batch = order[index * self._batch_size :][: self._batch_size].tolist()
-            local_batch, rows = self._loop.split(iteration, index, batch)
+            part, rows = dealer.split(batch, dealer.divide(len(batch), first_number + index))
             self.sizes.add(len(rows))
-            yield local_batch, rows
+            yield part, rows

@@ -34,7 +34,7 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.notices import say_above_bars
 from pushreduce.optimizer import joining, process, trainers
-from pushreduce.optimizer.batches.script import ScriptBatches
+from pushreduce.optimizer.batches.script import ScriptBatches, refuse_without_local_steps
 from pushreduce.optimizer.choice.automatic_choice import AutomaticChoice, JoiningChoice, Takeover
 from pushreduce.optimizer.choice.synchronous_choice import SynchronousChoice
 from pushreduce.optimizer.choice.timed_choice import TimedChoice
@@ -55,6 +55,8 @@ from pushreduce.uncompiled import uncompiled, uncompiled_context
 class DistributedOptimizer(torch.optim.Optimizer):
     """Wraps a torch optimizer so that all ranks train one model together. It replaces `DistributedDataParallel`.
 
+    It runs the algorithm that you name. To get the model of one machine instead, use `DividedStep`.
+
     Create it on every rank, after `init()` and after `model.to(device)`, because it moves the parameters into one flat
     buffer. All ranks start from the model and optimizer state of rank 0. `param_groups`, `state`, `defaults` and all
     other public attributes are those of the wrapped optimizer, so learning-rate schedulers work as usual.
@@ -67,7 +69,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     Example:
         ```python
         pushreduce.init()
-        optimizer = pushreduce.DistributedOptimizer(torch.optim.AdamW(model.parameters()), model, "auto")
+        optimizer = pushreduce.DistributedOptimizer(torch.optim.AdamW(model.parameters()), model, "streaming")
         loader = optimizer.prepare(loader)
         for inputs, targets in loader:
             optimizer.zero_grad()
@@ -258,6 +260,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             )
             if outlines[0]:
                 self.state_keeper.load(loaded if all(are_own) or ranks.rank == 0 else outlines[0])
+        self._given_name = algorithms.meant_by(algorithm, settings, needs_local_steps=join is not None)
         self._register(has_loaded_part=bool(outlines[0]))
         if "graph" in settings and ranks.rank == 0 and (line := describe_graph_of(self.algorithm)):
             say_above_bars(f"pushreduce: {line}")
@@ -362,11 +365,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
     # -- steps -----------------------------------------------------------------------------------------------------
 
     def prepare(self, loader: DataLoader[Any], *schedulers: Any, epochs: int | None = None) -> Any:
-        """Makes the ranks run the job of one machine together. All ranks must call it, and the loop stays as it is.
+        """Deals out the samples of one machine's loader to ranks that take local steps. All ranks must call it.
 
-        Fixed ranks divide each batch of the loader by their speeds, in the order in which rank 0 alone would draw
-        them. With `join` or `pace="own"`, each rank is assigned as many batches as it can train on, and the
-        schedulers follow the samples of all.
+        Each rank gets an equal part of every batch. With `join` or `pace="own"`, each rank instead gets as many samples
+        as it can train on, and the schedulers follow the samples of all. The loss must be a mean, or else go through
+        `mark_loss`. The result is not one machine's model, for which there is `DividedStep`.
 
         Example:
             ```python
@@ -382,8 +385,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
             The loader and the schedulers to use from now on, or only the loader if no scheduler was passed.
 
         Raises:
-            ValueError: On all ranks, if the loader's batches cannot be divided, or differ between the ranks.
+            ValueError: On all ranks, if the algorithm averages gradients and the model is not sharded, or if the
+                loader's batches cannot be divided or differ between the ranks.
         """
+        refuse_without_local_steps(self._given_name, self._worker)
         prepared = self.batches.prepare(loader, schedulers, epochs)
         return prepared if schedulers else prepared[0]
 
@@ -476,7 +481,6 @@ class DistributedOptimizer(torch.optim.Optimizer):
             *averages: Averages of the weights (EMA, SWA) that each rank updates from its own model. Each is a module, a
                 list or dictionary of tensors, or an object that holds one. All ranks get those of rank 0.
         """
-        self.batches.divider.before_call()
         return uncompiled_context(lambda: self._worker.consensus(*averages))
 
     @uncompiled
@@ -488,7 +492,6 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """
         if self.leave_trainers_consensus is not None:
             self.leave_trainers_consensus()
-        self.batches.divider.before_call()
         self._worker.finish()
 
     def reset(self) -> None:

@@ -84,7 +84,7 @@ class SharedBatchSampler(Sampler[list[int]]):
 
         divided_size = batch_size if is_divided else None
         self._queue = QueuedBatches(self._worker, rows_at, self.num_batches, divided_size, first_epoch)
-        self._use = BatchUse(self._worker, type(self).__name__)
+        self._use = BatchUse(self._worker)
         self._schedule = optimizer.batches.schedule_check = ScheduleCheck(self._worker)
         if self._worker.live is not None:
             if epochs is None or epochs < 1:

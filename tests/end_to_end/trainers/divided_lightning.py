@@ -1,6 +1,7 @@
 """Under Lightning, two ranks of unequal speed get the weights of one machine."""
 
 import time
+from collections import Counter
 
 import lightning
 import torch
@@ -19,6 +20,7 @@ QUIET = {
     "enable_progress_bar": False,
     "enable_model_summary": False,
 }
+rows_by_step = Counter()
 
 
 class Module(lightning.LightningModule):
@@ -36,13 +38,14 @@ class Module(lightning.LightningModule):
     def training_step(self, batch, _):
         inputs, num_tokens, rows = batch
         time.sleep(self.seconds_per_sample * len(rows))
-        self.parts.append(rows.tolist())
+        rows_by_step[self.global_step] += len(rows)
         losses = (self.layers(inputs) - inputs.sin()).square().sum(1)
         if self.by_tokens:
             return {"loss": (losses * num_tokens).sum() / num_tokens.sum(), "num_samples": num_tokens.sum()}
         return losses.mean()
 
     def on_train_batch_end(self, output, batch, _):
+        self.parts.append(batch[-1].tolist())
         rows = batch[-1].double()
         self.log("mean_row", rows.mean(), on_step=False, on_epoch=True, sync_dist=True, batch_size=len(rows))
 
@@ -82,15 +85,16 @@ if __name__ == "__main__":
     pushreduce.init()
     seconds = (0.001, 0.02)[pushreduce.rank()]
     for by_tokens, options in cases:
+        rows_by_step.clear()
         loader = DataLoader(DATA, 16, shuffle=by_tokens, drop_last=True, num_workers=int(by_tokens))
         module = fit(
             Module(seconds, by_tokens=by_tokens), loader, divided(), num_sanity_val_steps=0, **options
         )
-        fast, slow = pushreduce.allgather_object(module.parts)
-        assert len(fast) == len(slow) == 24
-        assert len(fast[-1]) > len(slow[-1]) >= 1
+        fast, slow = pushreduce.allgather_object(rows_by_step[10])  # This step has no equivalence check.
+        assert fast > slow
+        assert fast + slow == 16 * options.get("accumulate_grad_batches", 1)
         assert module.num_validated == 200
-        batches = [first + second for first, second in zip(fast, slow, strict=True)]
+        batches = module.parts
         assert [len({row for each in own for row in each}) for own in (batches[:12], batches[12:])] == [
             192,
             192,

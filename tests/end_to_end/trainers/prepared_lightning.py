@@ -7,10 +7,12 @@ import lightning
 import prepared_data as data
 import torch
 from lightning.pytorch.tuner import Tuner
-from torch.utils.data import DataLoader, DistributedSampler, default_collate
+from torch.utils.data import DataLoader, DistributedSampler, Subset, default_collate
+from torchmetrics import SumMetric
 
 import pushreduce
 from pushreduce.integrations.lightning import PushReduceStrategy
+from pushreduce.integrations.lightning_steps.metric_states import keep_from_syncing
 
 
 class Module(lightning.LightningModule):
@@ -82,8 +84,7 @@ class Manual(Module):
         optimizer = self.optimizers()
         optimizer.zero_grad()
         self.manual_backward(super().training_step(batch, index))
-        is_counted = self.trainer.world_size > 1 and self.current_epoch
-        optimizer.step(**{"num_samples": len(batch[0])} if is_counted else {})
+        optimizer.step()
 
 
 class Skipping(Module):
@@ -104,6 +105,41 @@ class Skipping(Module):
 
     def on_train_batch_end(self, *_):
         self.history.append(self.trainer.callback_metrics.get("loss_epoch"))
+
+
+class WithMetrics(Module):
+    """The training's sums must count each row once, and the validation's must cover both ranks' data."""
+
+    def __init__(self, loader):
+        super().__init__(loader)
+        self.trained, self.validated = SumMetric(), SumMetric()
+
+    def setup(self, stage):
+        if self.trainer.world_size == 1:  # Both ranks run the reference, inside their process group.
+            keep_from_syncing(self)
+
+    def val_dataloader(self):
+        return DataLoader(Subset(data.DATA, range(64)), 16)
+
+    def training_step(self, batch, index):
+        self.trained.update(batch[1].double())
+        self.log("trained", self.trained, on_step=False, on_epoch=True)
+        return super().training_step(batch, index)
+
+    def on_train_batch_end(self, _, batch, index):
+        self.log("rows", float(len(batch[1])), on_epoch=True, reduce_fx="sum", sync_dist=True)
+
+    def validation_step(self, batch, index):
+        self.validated.update(batch[1].double())
+        self.log("validated_rows", float(len(batch[1])), reduce_fx="sum", sync_dist=True)
+
+    def on_train_epoch_end(self):
+        self.history += [
+            self.trained.compute(),
+            self.validated.compute(),
+            dict(self.trainer.callback_metrics),
+        ]
+        self.validated.reset()
 
 
 class Saving(Module):
@@ -151,6 +187,7 @@ CASES = {
     "layout": {"kind": SamplesLast},
     "sharded": {"kind": Sharded},
     "tokens": {"kind": ByTokens, "accumulate_grad_batches": 2},
+    "metrics": {"kind": WithMetrics},
     "manual": {"kind": Manual},
     "resume": {"resumes": True, "loader": data.stateful if data.HAS_TORCHDATA else data.shuffled},
     "skip": {"kind": Skipping, "gradient_clip_val": 0.5},

@@ -1,4 +1,4 @@
-"""A plain loop. With the argument `prepared`, it has the lines of pushreduce."""
+"""A plain loop. With the argument `divided`, it has the lines of pushreduce."""
 
 import sys
 
@@ -9,16 +9,21 @@ torch.manual_seed(1)
 model = torch.nn.Linear(200, 500)
 loader = DataLoader(torch.randn(40, 200), 8, shuffle=True)
 optimizer = torch.optim.SGD(model.parameters(), 0.5)
-if "prepared" in sys.argv:
+
+
+def loss_of(inputs):
+    return model(inputs).square().mean()
+
+
+if "divided" in sys.argv:
     import pushreduce
 
-    pushreduce.init()
-    optimizer = pushreduce.DistributedOptimizer(optimizer, model, "allreduce")
-    loader = optimizer.prepare(loader)
+    step = pushreduce.DividedStep(model, optimizer, compression="none")
 for inputs in loader:
     optimizer.zero_grad()
-    model(inputs).square().mean().backward()
+    if "divided" in sys.argv:
+        step.backward(inputs, loss_of)
+    else:
+        loss_of(inputs).backward()
     optimizer.step()
-if "prepared" in sys.argv:
-    optimizer.finish()
 torch.save(model.state_dict(), "model.pt")

@@ -20,12 +20,13 @@ def train(device, **settings):
     loader = DataLoader(torch.randn(96, 64), 8)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     if settings:
-        optimizer = pushreduce.DistributedOptimizer(optimizer, model, **settings)
-        loader = optimizer.prepare(loader)
+        optimizer = pushreduce.DistributedOptimizer(optimizer, model, divide_batches=True, **settings)
+        sampler = pushreduce.DividedBatchSampler(loader.dataset, 8, optimizer, shuffle=False)
+        loader = DataLoader(loader.dataset, batch_sampler=sampler)
     for inputs in loader:
         optimizer.zero_grad()
         model(inputs.to(device)).square().mean().backward()
-        optimizer.step()
+        optimizer.step(**{"num_samples": len(inputs)} if settings else {})
     if not settings:
         return model[0].weight.detach() - first
     with optimizer.consensus():

@@ -12,7 +12,7 @@ from slow_cases import slow
 from torch import nn
 from torch.utils.data import DataLoader
 
-from pushreduce import DistributedOptimizer, DividedBatchSampler, SharedBatchSampler
+from pushreduce import DistributedOptimizer, DividedBatchSampler, SharedBatchSampler, mark_loss
 from pushreduce.algorithms.worker.coordinator import coordinator_of
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
@@ -251,7 +251,7 @@ def test_a_loader_has_a_length_and_an_epoch():
 @pytest.mark.parametrize(
     ("action", "keywords", "remedy"),
     [
-        (lambda each: each.step(num_samples=1), {}, "give the loader to its prepare"),
+        (lambda each: each.step(num_samples=1), {}, "give it to a DividedStep"),
         (lambda each: (DividedBatchSampler(DATA, 8, each), each.step()), {}, r"num_samples=len\(inputs\)"),
         (lambda each: (DividedBatchSampler(DATA, 8, each), each.step(num_samples=2.5)), {}, "class weights"),
         (
@@ -299,30 +299,49 @@ def test_a_pass_without_steps_and_a_part_without_tokens_do_not_disturb_the_divis
     assert SimulatedCluster(2).run(body) == [[12] * 9, [4] * 9]
 
 
-@pytest.mark.parametrize(
-    ("edit", "warns"),
-    [
-        (lambda weights: nn.utils.clip_grad_value_(weights, 1e-3), True),
-        (lambda weights: nn.utils.clip_grad_norm_(weights, 1e-3), False),
-        slow(lambda weights: [each.grad.data.clamp_(-1e-3, 1e-3) for each in weights], True),
-        slow(lambda weights: nn.utils.clip_grad_norm_(weights[:2], 1e-3), True),
-        slow(lambda weights: nn.utils.clip_grad_norm_(weights, 1e-3, norm_type=1), True),
-        slow(lambda weights: nn.utils.clip_grad_norm_(weights, float("inf")), False),
-        slow(lambda weights: [each.grad.div_(3) for each in weights], False),
-    ],
-)
-def test_clipping_a_part_gets_a_warning_and_a_loss_scale_does_not(edit, warns, recwarn):
-    def body(communicator):
-        (model, optimizer), scaler = wrap(communicator), torch.amp.GradScaler("cpu")
-        for rows in islice(DividedBatchSampler(DATA, 16, optimizer), 4):
-            optimizer.zero_grad()
-            with optimizer.no_sync():
-                scaler.scale(model(DATA[rows]).square().mean()).backward()
-            edit(list(model.parameters()))
-            scaler.step(optimizer, num_samples=len(rows))
-            scaler.update(2 * scaler.get_scale())
+@pytest.mark.parametrize(("batch_size", "parts"), [(16, [8, 8]), (64, [48, 16])])
+def test_batch_norm_gets_no_tiny_part(batch_size, parts):
+    def body(ranks):
+        model = nn.BatchNorm1d(4)
+        plain = torch.optim.SGD(model.parameters())
+        optimizer = DistributedOptimizer(plain, model, "allreduce", divide_batches=True, communicator=ranks)
+        for rows in DividedBatchSampler(range(4 * batch_size), batch_size, optimizer):
+            ranks.clock.sleep((1, 9)[ranks.rank] * len(rows))
+            model(torch.ones(len(rows), 4)).mean().backward()
+            optimizer.step(num_samples=len(rows))
         optimizer.finish()
-        optimizer.close()
+        return len(rows)
 
-    SimulatedCluster(2).run(body)
-    assert any("clip only with clip_grad_norm_" in str(each.message) for each in recwarn) == warns
+    assert SimulatedCluster(2).run(body) == parts
+
+
+def test_a_marked_sum_keeps_equal_parts_and_gives_the_weights_of_one_machine():
+    def body(ranks):
+        model, optimizer = wrap(ranks)
+        for rows in drawing_ahead(DividedBatchSampler(DATA, 16, optimizer, drop_last=True), 3):
+            optimizer.zero_grad()
+            outputs = model(DATA[rows])
+            (mark_loss(outputs.square().sum(), "sum") + outputs.mean()).backward()
+            ranks.clock.sleep((1, 3)[ranks.rank] * len(rows))
+            optimizer.step(num_samples=len(rows))
+        optimizer.finish()
+        return model.state_dict(), len(rows)
+
+    ((expected, _),) = SimulatedCluster(1).run(body)
+    torch.testing.assert_close(SimulatedCluster(2).run(body), [(expected, 8)] * 2, rtol=0, atol=1e-12)
+
+
+def test_a_rank_without_gradients_clips_the_mean_as_the_others_do():
+    def body(ranks):
+        model, optimizer = wrap(ranks)
+        for number, rows in enumerate(islice(DividedBatchSampler(DATA, 16, optimizer), 4)):
+            optimizer.zero_grad()
+            has_labels = (number, ranks.rank) != (2, 1)
+            if has_labels:
+                model(DATA[rows]).square().mean().backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
+            optimizer.step(num_samples=len(rows) * has_labels)
+        optimizer.finish()
+        return model.state_dict()
+
+    torch.testing.assert_close(*SimulatedCluster(2).run(body), rtol=0, atol=0)

@@ -1,4 +1,4 @@
-"""A prepared loop under `forecast` and `streaming` on simulated links, against the same loop on one machine."""
+"""A loop under `forecast` and `streaming` on simulated links, against the same loop on one machine."""
 
 from functools import wraps
 from types import SimpleNamespace

@@ -8,9 +8,8 @@ import torch
 from prepared_job import BATCH_SIZE, INPUTS, NUM_WEIGHTS, WIDTH, Job
 from slow_cases import slow
 from torch import nn
-from torch.utils.data import DataLoader
 
-from pushreduce import DistributedOptimizer
+from pushreduce import DistributedOptimizer, DividedBatchSampler
 from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.optimizer.guards.worker import GuardedWorker
@@ -132,20 +131,24 @@ def test_the_hosts_otherwise_stay_together(bits, row_seconds, num_steps, optimiz
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "allreduce", "forecast"])
-def test_a_prepared_loop_is_told_what_sees_only_a_part_of_its_batch(algorithm, capsys):
+def test_a_loop_with_a_sampler_is_told_what_sees_only_a_part_of_its_batch(algorithm, capsys):
     def train(ranks):
         model = nn.Sequential(nn.Linear(16, 4), nn.BatchNorm1d(4))
         optimizer = DistributedOptimizer(
-            torch.optim.SGD(model.parameters(), 0.1), model, algorithm, communicator=ranks
+            torch.optim.SGD(model.parameters(), 0.1),
+            model,
+            algorithm,
+            communicator=ranks,
+            divide_batches=True,
         )
-        for inputs in optimizer.prepare(DataLoader(INPUTS[: 6 * BATCH_SIZE], BATCH_SIZE)):
+        for rows in DividedBatchSampler(range(6 * BATCH_SIZE), BATCH_SIZE, optimizer):
             ranks.clock.sleep(1.0)
             optimizer.zero_grad()
-            model(inputs).sin().mean().backward()
-            optimizer.step()
+            model(INPUTS[rows]).sin().mean().backward()
+            optimizer.step(num_samples=len(rows))
         optimizer.finish()
 
     SimulatedCluster(2, ranks_per_host=1).run(train)
     output = capsys.readouterr().err
     assert "the same model" not in output
-    assert output.count("BatchNorm normalises each rank's part") == output.count("compares samples") == 1
+    assert output.count("BatchNorm normalises each rank's part") == output.count("by its num_samples") == 1

@@ -5,7 +5,7 @@ from unittest.mock import MagicMock
 import pytest
 import torch
 
-from pushreduce.run.trainers.lightning.steps import DividedSteps
+from pushreduce.integrations.lightning_steps.steps import DividedSteps
 
 
 @pytest.mark.parametrize("mixes_devices", [False, True])

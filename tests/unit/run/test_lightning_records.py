@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from pushreduce.run.trainers.lightning.records import Recorder
+from pushreduce.integrations.lightning_steps.records import Recorder
 
 
 def module_and_recorder(**attributes):

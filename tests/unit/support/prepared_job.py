@@ -1,4 +1,4 @@
-"""A prepared loop on simulated hosts, which can be compared with the same loop on one machine."""
+"""A loop under a `DistributedOptimizer` on simulated hosts, which can be compared with one machine's."""
 
 from copy import deepcopy
 
@@ -7,7 +7,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader
 
-from pushreduce import DistributedOptimizer
+from pushreduce import DistributedOptimizer, DividedBatchSampler
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 
 INPUTS = torch.randn(8000, 16, generator=torch.Generator().manual_seed(0))
@@ -59,9 +59,10 @@ class Job:
         self.adapt(model, optimizer)
         if ranks.size > 1:
             optimizer = DistributedOptimizer(
-                optimizer, model, self.algorithm, communicator=ranks, **self.options
+                optimizer, model, self.algorithm, communicator=ranks, divide_batches=True, **self.options
             )
-            loader = optimizer.prepare(loader)
+            sampler = DividedBatchSampler(loader.dataset, BATCH_SIZE, optimizer, shuffle=False)
+            loader = DataLoader(loader.dataset, batch_sampler=sampler)
         if self.state:
             optimizer.load_state_dict(deepcopy(self.state))
         names = []
@@ -69,7 +70,7 @@ class Job:
             ranks.clock.sleep(ranks.size * len(inputs) / BATCH_SIZE)
             optimizer.zero_grad()
             nn.functional.mse_loss(model(inputs), inputs.tanh()).backward()
-            optimizer.step()
+            optimizer.step(**{"num_samples": len(inputs)} if ranks.size > 1 else {})
             if self.limit:
                 model[0].weight.data.clamp_(-self.limit, self.limit)
             weights.append(parameters_to_vector(model.parameters()).detach())

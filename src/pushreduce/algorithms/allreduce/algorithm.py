@@ -45,7 +45,6 @@ from torch.utils.hooks import RemovableHandle
 
 from pushreduce import torch_private
 from pushreduce.algorithms.allreduce.control_messages import (
-    SOME_LEFT_STEP,
     ControlMessages,
     Round,
     Vote,
@@ -60,7 +59,7 @@ from pushreduce.algorithms.allreduce.control_messages import (
 )
 from pushreduce.algorithms.allreduce.running_statistics import RunningStatistics
 from pushreduce.algorithms.allreduce.settings import AllReduceSettings
-from pushreduce.algorithms.base.algorithm import WEIGHTED, Algorithm
+from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.early_average import EarlyAverage, Gathered
 from pushreduce.algorithms.base.finite import sum_of
 from pushreduce.algorithms.base.local_update import rate_of
@@ -110,7 +109,6 @@ class AllReduceSGD(Algorithm):
 
     replicas_are_identical = follows_shares = True
     gather_async: Callable[[str, bytes], Gathered] | None = None
-    limit_if_resent: float | None = None
 
     def _set_up_worker(self, settings: AllReduceSettings | None, seed: int) -> None:
         self.settings = settings or AllReduceSettings()
@@ -132,7 +130,7 @@ class AllReduceSGD(Algorithm):
         self._own_sums: dict[int, torch.Tensor] = {}
         """`_sum_of_own()` of the last two steps, for accelerators, where a non-finite value is detected a step late."""
         self.averages_early = False
-        self.is_averaged = self._is_clipped = self._mean_is_outdated = self._have_diverged = False
+        self.is_averaged = self._mean_is_outdated = self._have_diverged = False
         self._placed: list[tuple[int, int]] = []
         self._placed_sample = torch.empty(0, device="cpu")
         self._votes_late = self.parameters.device.type == "cuda" or self.communicator.mixes_devices
@@ -214,8 +212,6 @@ class AllReduceSGD(Algorithm):
                 self._statistics.end_step()
         if own.holds_mean and needs_own_gradients(agreed.votes):
             self._take_back_mean(agreed.votes)
-        if own.holds_mean and own.is_weighted and not is_regular(agreed.votes):
-            torch_private.foreach_div_(self._gradients(), self.communicator.size)  # The step adds them up.
         if any(vote.averages for vote in agreed.votes):  # Those ranks will send again in their own step().
             self._discard_round()
             self._step(num_samples)
@@ -352,7 +348,7 @@ class AllReduceSGD(Algorithm):
                 self._post_control(self._with_current_sample(own) if own.holds_mean else own)
             )
         cause = irregularity(agreed.votes) or cause
-        if cause and cause != SOME_LEFT_STEP:
+        if cause:
             self._stop_averaging_early(cause)
         return agreed
 
@@ -389,8 +385,6 @@ class AllReduceSGD(Algorithm):
             )
         else:
             self._place_means(self._weight_by_samples(agreed, num_samples), num_samples)
-            if self.limit_if_resent is not None:
-                self.updater.max_grad_norm = self.limit_if_resent
         if self._acts_like_ddp:
             for group, learning_rate in zip(groups, own_learning_rates, strict=True):
                 group["lr"] = learning_rate
@@ -434,9 +428,7 @@ class AllReduceSGD(Algorithm):
             totals = contributions[: len(averages)].tolist()
             if unused := {index: averages[index] for index, total in enumerate(totals) if not total}:
                 self._buckets.keep_discarded(unused)
-            if divisors == WEIGHTED * num_contributing:
-                torch_private.foreach_mul_(averages, self.communicator.size)
-            elif divisors > 0:
+            if divisors > 0:
                 if num_samples > 0 and divisors != num_contributing * self._loss_divisor:
                     raise ValueError(
                         "ranks divide their losses by different numbers: give all one loss_divisor"
@@ -525,11 +517,11 @@ class AllReduceSGD(Algorithm):
                 and all(vote.averages for vote in agreed.votes)
             ):
                 statistics.send()
-            self._end_average(agreed)
-
-    def average_parts(self, *, has_failed: bool) -> None:
-        if self.averages_early and (agreed := self._begin_average(Vote(averages=1, has_failed=has_failed))):
-            self._end_average(agreed)
+            self._place_means(agreed, 1)
+            self.is_averaged = True
+            self._placed = versions_of(self._gradients())
+            self._placed_sample = self._sample()
+            self._announced = agreed if announces_step(agreed.votes) else None
 
     def _begin_average(self, own: Vote) -> Round | None:
         """Sends the vote beside the remaining gradients. Returns the round, unless its mean would be the wrong one."""
@@ -551,32 +543,17 @@ class AllReduceSGD(Algorithm):
             return None
         return agreed
 
-    def _end_average(self, agreed: Round) -> None:
-        self._place_means(agreed, 1)
-        self.is_averaged = True
-        self._is_clipped = False
-        self._placed = versions_of(self._gradients())
-        self._placed_sample = self._sample()
-        self._announced = agreed if announces_step(agreed.votes) else None
-
     def _vote_of_average(self, samples_of_step: int) -> Vote:
         """Returns a vote that announces the step if the caller has done so, unless the step must copy buffers."""
         if samples_of_step:
             self._changed_buffers = self._when_to_copy_buffers() or self._changed_buffers
         return Vote(averages=1, num_samples=0 if self._changed_buffers else samples_of_step)
 
-    def clip_mean(self, factor: torch.Tensor) -> None:
-        # A write through `.data` changes no version, so it does not count as an edit of the loop.
-        torch_private.foreach_mul_([gradient.data for gradient in self._gradients()], factor)
-        if self._placed_sample.numel():  # An empty one is on the CPU, unlike the factor.
-            self._placed_sample = self._placed_sample * factor
-        self._is_clipped = True
-
     def before_accumulating(self) -> bool:
         if not self.is_averaged:
             return False
         self.is_averaged = False
-        is_same = not self._is_clipped and versions_of(self._gradients()) == self._placed
+        is_same = versions_of(self._gradients()) == self._placed
         if not is_same or not torch.equal(self._sample(), self._placed_sample):
             self._own = []
             return False  # The loop has cleared or changed the mean, and continues from that value.
@@ -609,11 +586,9 @@ class AllReduceSGD(Algorithm):
     def _vote_of_step(self, num_samples: int) -> Vote:
         holds_mean = self.is_averaged and num_samples > 0
         self.is_averaged = False
-        is_weighted = self._loss_divisor == WEIGHTED
         own = Vote(
             steps=1,
-            num_samples=min(num_samples, 1) if is_weighted else num_samples,
-            is_weighted=is_weighted,
+            num_samples=num_samples,
             holds_mean=holds_mean,
             is_edited=holds_mean and self._votes_late and versions_of(self._gradients()) != self._placed,
             changed_buffers=self._when_to_copy_buffers() or self._changed_buffers,
@@ -718,8 +693,6 @@ class AllReduceSGD(Algorithm):
         placed = self._placed_sample
         if now.shape != placed.shape:
             return None
-        if self._loss_divisor == WEIGHTED:  # A rank may skip the step because its own part is not finite.
-            now, placed = now.nan_to_num(0.0, 0.0, 0.0), placed.nan_to_num(0.0, 0.0, 0.0)
         scale = float(now.norm() / placed.norm()) if placed.any() else 1.0
         tolerance = 1e-2  # bfloat16 rounds this coarsely.
         return scale if torch.dist(now, scale * placed) <= tolerance * now.norm() else None

@@ -19,8 +19,6 @@ from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.handles import Handle
 
 _NUM_COUNTS = 5
-SOME_LEFT_STEP = "only some ranks skipped a step after backward(), or ran a further backward pass"
-"""The irregularity of a divided loop. Its ranks agree before each pass whether to average, so they can go on so."""
 _NOT_FINITE = 1e100
 """Stands for NaN or infinity in a sample. It must differ from any value with which a script might replace those."""
 
@@ -33,10 +31,6 @@ class Vote(NamedTuple):
     num_samples: float = 0.0
     """The samples of the rank's step. A rank that averages has some only if it announces that step."""
     holds_mean: float = 0.0
-    is_weighted: float = 0.0
-    """Whether the rank's gradient is a weighted part of one batch. Its `num_samples` is then at most 1."""
-    has_failed: float = 0.0
-    """Whether the backward pass of a rank that averages has raised an error, so that there is to be no mean."""
     sampled_norm: float = 0.0
     sampled_sum: float = 0.0
     """The norm and the sum are samples of the rank's mean. They show whether all ranks have changed it in the same way.
@@ -126,10 +120,6 @@ def irregularity(votes: list[Vote]) -> str:
         return "ranks ran different numbers of backward passes before step()"
     if any(vote.holds_mean for vote in votes) and len(batch_sizes(votes)) > 1:
         return "ranks gave step() different numbers of samples"
-    if any(vote.holds_mean and vote.is_weighted for vote in votes) and not all(
-        vote.holds_mean for vote in votes
-    ):
-        return SOME_LEFT_STEP
     if samples_differ(votes):
         return "ranks scaled or changed their gradients in different ways before step()"
     return ""
@@ -137,7 +127,7 @@ def irregularity(votes: list[Vote]) -> str:
 
 def gives_no_mean(votes: list[Vote]) -> bool:
     """Returns whether some ranks average in this round, but all must discard the result."""
-    return any(vote.averages for vote in votes) and any(vote.steps or vote.has_failed for vote in votes)
+    return any(vote.averages for vote in votes) and any(vote.steps for vote in votes)
 
 
 def is_regular(votes: list[Vote]) -> bool:

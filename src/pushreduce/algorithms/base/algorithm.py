@@ -32,9 +32,6 @@ _STATISTICS_MOMENTUM = 0.1
 """The momentum of the running average `statistics_weight`. It is BatchNorm's default."""
 _IN_CONSENSUS = "the consensus model has replaced this worker's model: leave consensus() first"
 
-WEIGHTED = -1
-"""The `loss_divisor` of gradients that have their weights already, so that they are only added up."""
-
 Recorder = Callable[[dict[str, Any]], None]
 """Receives the events of a trace as JSON-serialisable dictionaries."""
 

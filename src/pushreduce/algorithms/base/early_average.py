@@ -32,9 +32,6 @@ class EarlyAverage(ABC):
     copies_buffers: Callable[[], bool]
     """Returns whether a step gives all ranks the buffers of rank 0, like DDP's `broadcast_buffers`."""
 
-    limit_if_resent: float | None = None
-    """The norm to which a step clips its gradient if it cannot use the mean in `.grad`. See `clip_mean`."""
-
     def leave_buffers(self, local: set[torch.Tensor]) -> None:
         """Stops copying buffers that the model has declared rank-local since the algorithm was created."""
 
@@ -61,20 +58,6 @@ class EarlyAverage(ABC):
             samples_of_step: if it is positive, it promises that all ranks will treat the mean alike, and that either
                 all or none of them will then take a step with so many samples.
         """
-
-    @abstractmethod
-    def average_parts(self, *, has_failed: bool) -> None:
-        """Averages gradients whose mean is that of one divided batch, and leaves the buffers alone. It is collective.
-
-        The step then has the `loss_divisor` `WEIGHTED`, and takes the mean as it is.
-
-        Args:
-            has_failed: whether this rank's pass has raised an error. All ranks then keep their own gradients.
-        """
-
-    @abstractmethod
-    def clip_mean(self, factor: torch.Tensor) -> None:
-        """Multiplies the mean in `.grad` by a factor. A step that returns to the ranks' own gradients drops it."""
 
     @abstractmethod
     def after_finish(self) -> None:

@@ -254,8 +254,6 @@ class Shares:
         """The number of the next batch, which is one more than the highest that has been drawn."""
         self.num_steps = 0
         """The number of calls of `end_step`."""
-        self.first_timed_batch: int | None = None
-        """The number of the first batch that is divided by the times of steps, once the ranks have agreed on it."""
 
         self._pending: Handle | None = None
         """The all-gather in flight."""
@@ -492,7 +490,6 @@ class Shares:
         # The average may have rounded the whole numbers of a report.
         first_step = round(max(report.first_open_step for report in reports))
         retried = frozenset(rank for rank, report in enumerate(reports) if report.asks_for_retry > 0.5)
-        self.first_timed_batch = self.first_timed_batch or first_step
         speeds = self._speeds_from(reports)
         self._add_division(first_step, speeds, retried)
         self._latest_step = self._step_from(reports, speeds)

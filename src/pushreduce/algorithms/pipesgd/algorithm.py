@@ -78,9 +78,8 @@ class PipeSGD(GradientAveraging):
         self._low_rank: list[LowRankPayload] = []
         self._elementwise: list[ElementwisePayload] = []
         self._gradients = self._new_slots(self._length + 1, seed)
-        num_further = ControlCounters.LENGTH + len(self._flags)
-        num_elements = self._gradients[0].num_elements + num_further
-        num_counters = self._gradients[0].contributions.num_elements + num_further
+        num_elements = self._gradients[0].num_elements + ControlCounters.LENGTH
+        num_counters = self._gradients[0].contributions.num_elements + ControlCounters.LENGTH
         dtype = self.parameters.payload_dtype
         device = self.parameters.device
         self._payloads = [
@@ -101,20 +100,9 @@ class PipeSGD(GradientAveraging):
         self._elementwise = [ElementwisePayload(self, compression) for _ in range(num_slots)]
         return self._elementwise
 
-    @property
-    def _flags(self) -> list[bool]:
-        """What a subclass adds to the next message. `_apply_mean` gets their means."""
-        return []
-
-    def _weight_of(self, num_samples: int) -> float:
-        """Returns the weight of this rank's gradient in the mean."""
-        return num_samples
-
     def _split(self, counters: torch.Tensor) -> Sequence[torch.Tensor]:
-        """Returns the `Contributions`, the `ControlCounters` and the flags with which a message ends."""
-        return counters.split(
-            [self._gradients[0].contributions.num_elements, ControlCounters.LENGTH, len(self._flags)]
-        )
+        """Returns the `Contributions` and the `ControlCounters` with which a message ends."""
+        return counters.split([self._gradients[0].contributions.num_elements, ControlCounters.LENGTH])
 
     def _step(self, num_samples: int) -> None:
         if self.communicator.size == 1:
@@ -150,18 +138,16 @@ class PipeSGD(GradientAveraging):
         slot = self._slot_of(number)
         payload = self._payloads[slot]
         gradients = self._gradients[slot]
-        contributions, counters, flags = self._split(payload.counters)
-        flags.copy_(flags.new_tensor(self._flags))
-        weight = self._weight_of(num_samples)
+        contributions, counters = self._split(payload.counters)
         with self._computing():
-            gradients.write(weight, payload.values, contributions)
+            gradients.write(num_samples, payload.values, contributions)
             learning_rate = 0.0 if finishing else self._compared_learning_rate
             ControlCounters(num_samples, int(finishing), int(self._stop_wanted), learning_rate).write_to(
                 counters
             )
             handle = payload.start(self.communicator, self._name(f"gradients.{slot}"))
             if not (finishing and self.forecasts):
-                handle = self._with_gradients(slot, weight, handle)
+                handle = self._with_gradients(slot, num_samples, handle)
         self._in_flight.append(_InFlight(handle, num_samples, learning_rate))
         self.progress.own_samples += num_samples
         step = self._num_steps if num_samples > 0 else None
@@ -190,7 +176,7 @@ class PipeSGD(GradientAveraging):
         with self._timed("blocked_seconds"):
             yield Wait(sent.handle.done)
         sent.handle.wait()
-        _, counters, _ = self._split(self._payloads[slot].mean_counters)
+        _, counters = self._split(self._payloads[slot].mean_counters)
         size = self.communicator.size
         if ControlCounters.sum_from(counters, size).finishing < size:
             with self._computing():
@@ -206,7 +192,7 @@ class PipeSGD(GradientAveraging):
         slot = self._slot_of(self._round)
         payload = self._payloads[slot]
         gradients = self._gradients[slot]
-        contributions, counters, flags = self._split(payload.mean_counters)
+        contributions, counters = self._split(payload.mean_counters)
         with self._timed("blocked_seconds"):
             self._wait(oldest.handle)
         self._in_flight.popleft()
@@ -216,7 +202,7 @@ class PipeSGD(GradientAveraging):
             with gradients.contributions.at_mean_rates(contributions):
                 with self._computing():
                     gradients.read(0, payload.mean_values, contributions)
-                self._apply_mean(float(contributions[-1]), flags.tolist())
+                self._local_update()
                 self._record("apply", round=self._round, learning_rate=self._learning_rate)
             for parameter, gradient in zip(self.parameters.parameters, own_gradients, strict=True):
                 parameter.grad = gradient
@@ -224,9 +210,6 @@ class PipeSGD(GradientAveraging):
         self.progress.own_samples -= oldest.num_samples
         self._round += 1
         return totals.finishing == self.communicator.size
-
-    def _apply_mean(self, mean_weight: float, flags: list[float]) -> None:
-        self._local_update()
 
     def _take_optimizer_step(self) -> None:
         self._look_ahead.before_update()

@@ -20,10 +20,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from pushreduce import torch_private
-from pushreduce.algorithms.base.algorithm import WEIGHTED
 from pushreduce.algorithms.base.waiting import Wait, Waits
-from pushreduce.algorithms.components.averaged_gradients import own_gradients
 from pushreduce.algorithms.pipesgd.algorithm import PipeSGD, Slot
 from pushreduce.algorithms.pipesgd.forecast import Forecast
 from pushreduce.algorithms.pipesgd.forecast_payload import ForecastPayload, Rounding
@@ -48,8 +45,6 @@ class ForecastingPipeSGD(PipeSGD):
 
     def _set_up_worker(self, settings: PipeSGDSettings | None, seed: int) -> None:
         self.forecasts = self.communicator.size > 1
-        self._is_weighted = False
-        """Whether the gradients of this step are to be added up, and not averaged."""
         self._options_in_flight: deque[_Options] = deque()
         self._rounding: Rounding | None = None
         super()._set_up_worker(settings, seed)
@@ -113,26 +108,11 @@ class ForecastingPipeSGD(PipeSGD):
         self._rounding = None
         self._forecast.release()
 
-    # -- weights and clipping --------------------------------------------------------------------------------------
-
-    def _take_divisor(self, num_samples: int, loss_divisor: int | None) -> None:
-        self._is_weighted = loss_divisor == WEIGHTED
-        if self._is_weighted:  # The forecast needs an estimate of the whole batch's gradient.
-            self._scale_gradients(self.communicator.size / self._weight_of(num_samples))
-        else:
-            super()._take_divisor(num_samples, loss_divisor)
-
-    def _weight_of(self, num_samples: int) -> float:
-        return (self.relative_batch_size or 1.0) if self._is_weighted and num_samples else num_samples
-
-    @property
-    def _flags(self) -> list[bool]:
-        return [self._is_weighted]
+    # -- clipping and schedules ------------------------------------------------------------------------------------
 
     def _send(self, num_samples: int, *, finishing: bool = False) -> None:
         super()._send(num_samples, finishing=finishing)
         self._options_in_flight.append(self._options())
-        self._is_weighted = False
 
     def _update(self) -> bool:
         slot = self._slots[self._slot_of(self._round)]
@@ -155,15 +135,6 @@ class ForecastingPipeSGD(PipeSGD):
         self.updater.max_grad_norm = options.clipping_limit
         for group, values in zip(self.optimizer.param_groups, options.groups, strict=False):
             group.update(values)
-
-    def _apply_mean(self, mean_weight: float, flags: list[float]) -> None:
-        if any(flags):
-            self._scale_gradients(mean_weight)
-        super()._apply_mean(mean_weight, flags)
-
-    def _scale_gradients(self, factor: float) -> None:
-        if factor != 1.0 and (gradients := own_gradients(self.parameters.parameters, 1)):
-            torch_private.foreach_mul_(list(gradients.values()), factor)
 
     # -- the trace and the state -----------------------------------------------------------------------------------
 

@@ -194,16 +194,6 @@ class Member(Protocol):
         """
 
 
-class Caller(Protocol):
-    """A script's loop, whose ranks may be waiting for each other when one of them makes a call."""
-
-    def before_call(self) -> None:
-        """Runs before a call. It may take steps."""
-
-    def entering_call(self) -> None:
-        """Runs whenever this rank sends a header."""
-
-
 class _Activity(NamedTuple):
     """A step or a call in progress."""
 
@@ -226,7 +216,6 @@ class Coordinator:
         """The members by algorithm number. They are held strongly, as ranks collect garbage at different times."""
         self.before_call: Callable[[], object] = lambda: None
         """Runs at the start of every call. It may raise if it knows that some rank will not make the call."""
-        self.callers: list[Caller] = []
         self.background_tasks: set[Callable[[], bool]] = set()
         """The functions that the background thread calls until they return True. They must not wait."""
         self.num_vector_calls = 0
@@ -406,8 +395,6 @@ class Coordinator:
             CoordinationError: If the ranks make different calls, or if one rank never makes the call.
         """
         self.before_call()
-        for caller in self.callers if name != RESTART else ():  # A restart is part of a step.
-            caller.before_call()
         data = self.communicator.serialise(value)
         deserialise = self.communicator.deserialise
         inline = data if len(data) <= _MAX_INLINE_BYTES else None
@@ -430,8 +417,6 @@ class Coordinator:
 
     def _exchange(self, own: Header, data: bytes) -> list[Header]:
         """Returns all ranks' headers, completed by the values that were sent directly."""
-        for caller in self.callers:
-            caller.entering_call()
         if self.direct is not None and own.is_sent_directly:
             self.direct.send_to_all("value", data)
         gathering = self._channel.gather_async(self.communicator.serialise(tuple(own)))

@@ -1,13 +1,13 @@
-"""The dividers that give each rank its batches, and that weigh its gradients in each step.
+"""Deals out one machine's batches to the ranks of a `DistributedOptimizer`, and counts the samples of each step.
 
-There are two policies for the batches that one machine's loader would yield:
-
-| Policy | The ranks | A loop |
+| The ranks | The script has | Module |
 | --- | --- | --- |
-| `divided.py` | Take equal steps, and divide every batch by their speeds | `loop/divided_loop.py` |
-| `queued.py` | Take unequal steps, and are assigned their batches from a queue | `queued_loop.py` |
+| Take equal steps, with equal parts of each batch | `prepare` | `dealer.py`, `divided_loader.py` |
+| Take equal steps, with parts that follow their speeds | A `DividedBatchSampler` | `dealer.py` |
+| Take unequal steps, and get their batches from a queue | `prepare` | `queued_loop.py`, `queued.py` |
+| The same | A `SharedBatchSampler` | `sampler_use.py`, `queued.py` |
 
-`script.py` chooses the divider for a `DistributedOptimizer`, and `divider.py` is the interface between the two.
-`loader.py` connects a script's `DataLoader` to either policy. `divided_script.py` has what a divided loop
-shares with a `DividedStep` under a named algorithm.
+`script.py` chooses among these, and `divider.py` is the interface of what it chooses. `loader.py` connects a script's
+`DataLoader`, and `parts.py` counts the rows that the script has trained on. `divided.py` and `divided_script.py` divide
+a batch by the ranks' speeds, also for `train` and for a `DividedStep` under a named algorithm.
 """

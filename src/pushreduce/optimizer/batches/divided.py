@@ -31,7 +31,7 @@ def differences_of_layers(model: nn.Module) -> tuple[str, ...]:
 
 
 class DividedBatches:
-    """Divides each batch among the ranks, and takes this rank's steps. `train`, loops and trainers all use it.
+    """Divides each batch among the ranks, and takes this rank's steps. `train` and scripts use it.
 
     For example, if rank 0 is three times as fast as rank 1, `divide(32)` returns (24, 8) on both. `own_rows` turns that
     into `slice(0, 24)` on rank 0 and `slice(24, 32)` on rank 1. Each computes its rows, and calls `step`.

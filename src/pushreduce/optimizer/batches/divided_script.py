@@ -39,7 +39,11 @@ class DividedScript(DividedBatches, BatchDivider):
         self.set_least_rows(0)
         if automatic is not None:
             automatic.shares = self.shares
-        elif not worker.algorithm.follows_shares:  # The algorithm does not allow unequal local batches.
+        self._announce()
+
+    def _announce(self) -> None:
+        """Tells the user if the algorithm does not allow unequal local batches."""
+        if self._automatic is None and not self.worker.algorithm.follows_shares:
             self.notices.say(
                 "this algorithm divides each batch equally, and its result is not that of one machine: choose "
                 "the algorithm auto for that"

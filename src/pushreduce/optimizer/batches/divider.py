@@ -27,9 +27,6 @@ class BatchDivider(ABC):
     def after_step(self) -> None:
         """Runs after `take_step`, once the clock has timed the step."""
 
-    def before_call(self) -> None:
-        """Runs before a collective call, such as `finish()` or `consensus()`."""
-
     def at_drain(self) -> None:
         """Runs on all ranks at the end of every drain."""
 

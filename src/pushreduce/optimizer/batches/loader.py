@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sized
@@ -32,12 +33,8 @@ from pushreduce.optimizer.batches.random_state import Generators, State, reseed
 
 _NUM_MEASURED_BATCHES = 32
 """The number of batches from which the batch size is found if the sampler does not state it."""
-NUM_WARM_UP_STEPS = 4
+_NUM_WARM_UP_STEPS = 4
 """The number of steps without the prepared loader that causes a warning. Fewer may be a warm-up on made-up data."""
-UNUSED_LOADER = (
-    "the script trains without the loader that prepare() has returned, so every rank computes all samples: write "
-    "loader = optimizer.prepare(loader)"
-)
 
 
 class PreparedLoader(ABC):
@@ -125,7 +122,6 @@ class PreparedLoader(ABC):
 
     def _reseed_gpu(self) -> None:
         """Reseeds the GPU, so that the local batches get different dropout and noise."""
-        # The CPU's generator is left alone here. Parts of unequal size already make it differ between the ranks.
         if self._seed_offset and torch.cuda.is_initialized():
             # The new seed derives from the current state, so that it still depends on the script's seed.
             state = torch.cuda.get_rng_state().numpy().tobytes()
@@ -176,9 +172,14 @@ def changed(loader: DataLoader[Any], **attributes: object) -> DataLoader[Any]:
     return result
 
 
-def is_evaluating(model: torch.nn.Module) -> bool:
-    """Returns whether the script is in an evaluation, for which it wants the loader's whole batches."""
-    return not (model.training or torch.is_grad_enabled())
+def warn_if_unused(num_steps: int) -> None:
+    """Warns once of a script that has taken so many steps without drawing from its prepared loader."""
+    if num_steps == _NUM_WARM_UP_STEPS:
+        warnings.warn(
+            "the script trains without the loader that prepare() has returned, so every rank computes all samples: "
+            "write loader = optimizer.prepare(loader)",
+            stacklevel=1,
+        )
 
 
 def is_stream(loader: DataLoader[Any]) -> bool:

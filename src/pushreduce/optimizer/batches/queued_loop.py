@@ -24,25 +24,19 @@ from torch.utils.data import BatchSampler, DataLoader
 
 from pushreduce.algorithms.worker.membership.description import short_hash
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.runtime.notices import say_above_bars
 from pushreduce.optimizer.batches.divider import BatchDivider
 from pushreduce.optimizer.batches.loader import (
-    NUM_WARM_UP_STEPS,
-    UNUSED_LOADER,
     PreparedLoader,
     batch_sampler_of,
     batch_size_of,
     describe_data,
     is_stream,
+    warn_if_unused,
 )
-from pushreduce.optimizer.batches.loop.passes import BackwardPasses
+from pushreduce.optimizer.batches.parts import LOSS_MUST_BE_MEAN, DealtParts, Part
 from pushreduce.optimizer.batches.queued import Assigned, QueuedBatches, rows_per_unit
 from pushreduce.optimizer.batches.schedulers import SchedulerWrapper, position_of
-from pushreduce.optimizer.batches.weighing import (
-    LocalBatchInfo,
-    RunBackward,
-    send_passes_to,
-    stop_sending_passes_to,
-)
 from pushreduce.optimizer.guards.schedule import ScheduleCheck
 from pushreduce.optimizer.resuming.part import StateKeeper
 
@@ -112,8 +106,7 @@ class QueuedLoop(PreparedLoader, BatchDivider):
         """The micro-batches that have been drawn but not trained on. Every iteration begins with them."""
         self._held: list[Assigned] = []
         """The open micro-batches that the script has got from its latest iteration."""
-        self._passes = BackwardPasses(worker, is_strict=True)
-        """Weighs the backward passes of the current step, and counts them and their rows."""
+        self._parts = DealtParts(worker, after_pass=lambda: self._mark_used(self._held))
         self._num_used = 0
         """The number of micro-batches that this rank has used."""
         self._num_running_iterations = 0
@@ -127,7 +120,8 @@ class QueuedLoop(PreparedLoader, BatchDivider):
         """The check that warns if the learning rate seems to follow this rank's own steps."""
         # The keeper saves this count only if it is not None.
         keeper.completed_epochs = keeper.completed_epochs or 0
-        send_passes_to(self._run_backward)  # Every `backward()` of the script goes through it from here on.
+        if is_divided and worker.coordinator.communicator.rank == 0:
+            say_above_bars(f"pushreduce: {LOSS_MUST_BE_MEAN}")
 
     def _refuse_unsuitable(self) -> None:
         """Raises UsageError unless the batches of the run can be numbered in advance."""
@@ -253,8 +247,7 @@ class QueuedLoop(PreparedLoader, BatchDivider):
             self._held = held
             self._is_evaluated = False
             num_rows = len(held[-1].rows)
-            # The next backward pass is weighed by this part's size, and counts its rows.
-            self._passes.hand_out(LocalBatchInfo(num_rows, rows_of_batch=self._divided_size or num_rows))
+            self._parts.hand_out(Part(num_rows, rows_of_batch=self._divided_size or num_rows))
             yield batch
 
     def _draw(self, queue: QueuedBatches, epoch: int) -> bool:
@@ -277,20 +270,6 @@ class QueuedLoop(PreparedLoader, BatchDivider):
 
     # -- steps -----------------------------------------------------------------------------------------------------
 
-    def _run_backward(self, loss: torch.Tensor | None, run: RunBackward) -> None:
-        """Weighs and runs a backward pass, and marks the held micro-batches as used.
-
-        Inside `consensus()`, it only runs the backward pass.
-        """
-        if self._worker.is_in_consensus:
-            run()
-            return
-        # The weights make this rank's gradient an estimate of the whole batch's.
-        self._passes.run_locally(loss, run)
-        self._passes.count += 1
-        self._passes.count_local_batch()  # Adds the rows of the newest micro-batch to the step, but only once.
-        self._mark_used(self._held)
-
     def take_step(self, num_samples: int | None, *, is_usable: bool) -> None:
         """Takes a local step, and marks the held micro-batches as used.
 
@@ -298,15 +277,13 @@ class QueuedLoop(PreparedLoader, BatchDivider):
         use this loader, and raises UsageError if the script trains on an evaluation's iterator.
         """
         # The queue is created at the first batch, so without one the script has never drawn from this loader.
-        if self._queue is None and self._worker.batch_queue.num_steps == NUM_WARM_UP_STEPS:
-            warnings.warn(UNUSED_LOADER, stacklevel=1)
+        if self._queue is None:
+            warn_if_unused(self._worker.batch_queue.num_steps)
         if self._is_evaluated and not self._num_running_iterations:
             raise UsageError(
                 "the script trains on an iterator that it has made under no_grad() or consensus(), which gives every "
                 "rank all the data: make it outside"
             )
-        if not self._passes.count:  # No backward pass has counted the rows of this step.
-            self._passes.count_local_batch()
         self._mark_used(self._held)
         # The scheduler of a host that has joined late catches up only at its first call, which shows whether it counts
         # steps or epochs. The step before that has the initial learning rate, so it gets gradients of zero.
@@ -319,15 +296,12 @@ class QueuedLoop(PreparedLoader, BatchDivider):
             for gradient in self._worker.gradients:
                 gradient.zero_()
         self._has_stepped = True
-        num_rows = max(self._passes.num_rows, 1)
-        self._passes.unclear.check_equal_sizes()  # This warns of a loss that looks like an unmarked sum.
-        self._passes.clear()
+        num_rows = self._parts.take_rows()
         # With None, this rank takes part in the step without a gradient.
         self._worker.step(num_rows if is_usable and self._worker.gradients else None)
 
     def close(self) -> None:
-        """Stops intercepting the script's backward passes."""
-        stop_sending_passes_to(self._run_backward)
+        self._parts.close()
 
     # -- the schedule ----------------------------------------------------------------------------------------------
 

@@ -68,25 +68,13 @@ class Generators:
 
     @contextmanager
     def continuing(self, shared: State) -> Iterator[None]:
-        """Returns a context in which the generators draw from the `shared` state, which is advanced in place.
-
-        What happens afterwards depends on the generator:
-
-        - One of the loader's own keeps the advanced state.
-        - A global one that was in the shared state already keeps it too, as it would on one machine.
-        - Any other global one is restored to its own state. If the context has used it, it is
-          also reseeded, because the next epoch would otherwise draw the same numbers again.
-        """
-        own = self.state()
-        restored = {index for index in range(_NUM_GLOBAL) if own[index] != shared[index]}
-        self.set_state(shared)
-        try:
-            yield
-        finally:
-            before = list(shared)
-            shared[:] = self.state()
-            self.set_state([own[index] if index in restored else state for index, state in enumerate(shared)])
-            reseed(0, [index in restored and shared[index] != before[index] for index in range(_NUM_GLOBAL)])
+        """Returns a context in which the generators draw from the `shared` state, which is advanced in place."""
+        with self.restoring():
+            self.set_state(shared)
+            try:
+                yield
+            finally:
+                shared[:] = self.state()
 
     def iterate[T](self, items: Iterator[T], shared: State) -> Iterator[T]:
         """Yields the items, and draws each from the `shared` state.
@@ -101,13 +89,18 @@ class Generators:
                     return
             yield item
 
-    def draw_all[T](self, items: Iterable[T], seed: int) -> list[T]:
-        """Seeds all generators, and returns the items as a list. Afterwards, it restores the generators' states."""
+    def seeded(self, seed: int) -> State:
+        """Returns the state in which all generators have this seed. It leaves them as they are."""
         with self.restoring():
             random.seed(seed)
-            np.random.seed(seed)
+            np.random.seed(seed % (1 << 32))  # NumPy takes only seeds of 32 bits.
             for generator in self._of_torch:
-                generator.manual_seed(seed)
+                generator.manual_seed(seed % (1 << 64))
+            return self.state()
+
+    def draw_all[T](self, items: Iterable[T], seed: int) -> list[T]:
+        """Returns the items as a list, drawn with this seed. It leaves the generators as they are."""
+        with self.continuing(self.seeded(seed)):
             return list(items)
 
     @contextmanager

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import gc
-from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Any
 
-from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from pushreduce import torch_private
 from pushreduce.algorithms.worker.coordinator import Coordinator
@@ -20,38 +17,6 @@ def position_of(scheduler: object) -> int:
         return int(scheduler.last_epoch)
     # A `ChainedScheduler` has no count of its own, so the schedulers in it tell.
     return max(map(position_of, torch_private.schedulers_in(scheduler)), default=0)
-
-
-def advance_to(scheduler: LRScheduler, position: int) -> None:
-    """Steps a scheduler until it has reached a position. A scheduler that is past it stays where it is."""
-    for _ in range(position_of(scheduler), position):
-        scheduler.step()
-
-
-def counts_calls(scheduler: object) -> bool:
-    """Returns whether this is a scheduler whose rate follows the number of its steps, and not a metric."""
-    return scheduler is not None and not isinstance(scheduler, ReduceLROnPlateau)
-
-
-def schedulers_of(optimizers: Collection[Optimizer]) -> dict[str, LRScheduler]:
-    """Returns the outermost schedulers that count their calls, under names that are the same on all ranks.
-
-    An optimizer does not know its schedulers, so this searches all objects. A scheduler is outermost unless
-    it is part of a `SequentialLR` or a `ChainedScheduler`, which steps it.
-    """
-    # `isinstance` would also accept objects that only pose as schedulers, such as a `SchedulerWrapper`.
-    found = [
-        candidate
-        for candidate in gc.get_objects()
-        if issubclass(type(candidate), LRScheduler) and getattr(candidate, "optimizer", None) in optimizers
-    ]
-    inner = [scheduler for outer in found for scheduler in torch_private.schedulers_in(outer)]
-    wanted: list[Any] = [
-        scheduler for scheduler in found if scheduler not in inner and counts_calls(scheduler)
-    ]
-    # Two schedulers of one class cannot be matched between the ranks, so both are left out.
-    counts = Counter(map(type, wanted))
-    return {type(scheduler).__name__: scheduler for scheduler in wanted if counts[type(scheduler)] == 1}
 
 
 class SchedulerWrapper:

@@ -12,6 +12,8 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from pushreduce import algorithms
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.auto.explanation import since_resuming
 from pushreduce.algorithms.auto.facts import Job
 from pushreduce.algorithms.worker.direct import can_send_directly
@@ -20,11 +22,11 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.launch import has_agent
 from pushreduce.communication.runtime.notices import say_above_bars
 from pushreduce.optimizer import joining
+from pushreduce.optimizer.batches.dealer import Dealer, EqualParts, whole_number
+from pushreduce.optimizer.batches.divided_loader import CollatingLoader, DividedLoader, seed_of
 from pushreduce.optimizer.batches.divided_script import DividedScript
 from pushreduce.optimizer.batches.divider import BatchDivider
 from pushreduce.optimizer.batches.loader import batch_size_of, describe_loader, reads_whole_batches
-from pushreduce.optimizer.batches.loop.divided_loader import CollatingLoader, DividedLoader
-from pushreduce.optimizer.batches.loop.divided_loop import DividedLoop, whole_number
 from pushreduce.optimizer.batches.queued_loop import QueuedLoop
 from pushreduce.optimizer.batches.unequal_speeds import EqualStepsNotice
 from pushreduce.optimizer.choice.automatic_choice import AutomaticChoice
@@ -34,6 +36,32 @@ from pushreduce.optimizer.resuming.part import StateKeeper
 from pushreduce.optimizer.speed.meter import SpeedMeter
 from pushreduce.optimizer.speed.step_clock import StepClock, steps_in_state
 from pushreduce.optimizer.speed.widths import report_width
+
+
+def refuse_without_local_steps(name: str, worker: GuardedWorker) -> None:
+    """Raises UsageError, with the lines of a `DividedStep`, if `prepare` does not serve the named algorithm.
+
+    A sharded model cannot have such a step. It needs none, because FSDP weights the ranks' equal parts equally.
+    """
+    # The names that choose their settings may be running another algorithm at present.
+    is_chosen = name in algorithms.SELF_CHOOSING
+    averages_gradients = (
+        name != algorithms.STREAMING if is_chosen else worker.algorithm.replicas_are_identical
+    )
+    if not averages_gradients or worker.sharded is not None:
+        return
+    removed, lines = "it and the DistributedOptimizer", "step = pushreduce.DividedStep(model, optimizer)"
+    if name == ALL_REDUCE.algorithm:
+        algorithm: Any = worker.algorithm
+        lines = f'{lines.removesuffix(")")}, compression="{algorithm.settings.chosen_compression.name}")'
+    elif name != algorithms.AUTO:
+        arguments = f'"{name}"' if is_chosen else f'"{name}", ...'
+        removed = "it"
+        lines = f"optimizer = pushreduce.DistributedOptimizer(optimizer, model, {arguments}); {lines}"
+    raise UsageError(
+        f"prepare() deals out samples only for local steps, and {name} takes none: remove {removed}, write "
+        f"`{lines}`, and replace `loss_of(batch).backward()` by `loss = step.backward(batch, loss_of)`"
+    )
 
 
 class _OwnBatches(BatchDivider):
@@ -58,18 +86,15 @@ class _OwnBatches(BatchDivider):
             UsageError: If the script has passed `divide_batches=True`, but nothing divides its batches. With
                 that option, also if `num_samples` is missing or has a fraction.
         """
-        if self._is_divided and not (self._worker.live and self._worker.has_sampler):
+        worker = self._worker
+        is_alone = worker.live is None and worker.coordinator.communicator.size == 1
+        if self._is_divided and not (is_alone or (worker.live and worker.has_sampler)):
             raise UsageError(
-                "this optimizer is to divide batches, but has none: give the loader to its prepare(). One loader "
-                "cannot serve two such optimizers: wrap a list of both in one"
+                "this optimizer is to divide batches, but has none: give it to a DividedStep or a "
+                "DividedBatchSampler. Neither can serve two such optimizers: wrap a list of both in one"
             )
-        if self._is_divided:
+        if self._is_divided and not is_alone:
             num_samples = whole_number(num_samples) or None
-        elif self._worker.equal_samples is not None:
-            # Another optimizer's loop has weighed the loss already, so all ranks must count equally in this step.
-            # That loop sets `equal_samples` anew for each step.
-            num_samples = self._worker.equal_samples
-            self._worker.equal_samples = None
         elif num_samples is None:
             num_samples = self._optimizer.samples_per_step
         self._worker.step(num_samples if is_usable else None)
@@ -81,8 +106,8 @@ class ScriptBatches:
 
     At first, `divider` leaves the batches to the script. These methods replace it:
 
-    - `prepare` sets a `QueuedLoop` if the ranks take unequal steps, and otherwise a `DividedLoop`.
-    - `divide_in_loop` sets a `DividedLoop`, also for a sampler.
+    - `prepare` sets a `QueuedLoop` if the ranks take unequal steps, and otherwise `EqualParts`.
+    - `deal_with` sets a `Dealer`, also for a sampler.
     - `divide_with` sets the divider of a divided step.
     - `follow_ddp` sets the divider of a DDP script.
 
@@ -152,7 +177,7 @@ class ScriptBatches:
         """
         worker = self._worker
         worker.refuse_closed()
-        worker.coordinator.barrier("prepare()")
+        seed, *_ = worker.coordinator.all_gather_object("prepare()", seed_of(loader))
         ranks = worker.coordinator.communicator
         # `agree` returns all ranks' results, and raises on all ranks if one of them refuses its arguments.
         facts_of_first, *facts_of_others = agree(ranks, lambda: self._describe(loader, schedulers, epochs))
@@ -173,15 +198,12 @@ class ScriptBatches:
             return queued, *(
                 None if scheduler is None else queued.follow(scheduler) for scheduler in schedulers
             )
-        loop = self.divider
-        if not isinstance(loop, DividedLoop):  # A further loader shares the loop of the first.
-            loop = self.divide_in_loop(batch_size_of(loader), has_loader=True)
-        # The loop repairs the schedulers' positions if the script skips a step on some ranks only.
-        loop.skipped.add_schedulers(schedulers)
+        dealer = self.divider
+        if not isinstance(dealer, EqualParts):  # A further loader shares the dealer of the first.
+            dealer = self.deal_with(EqualParts, batch_size_of(loader))
         # A `DividedLoader` loads only this rank's samples. A `CollatingLoader` reads all and keeps some.
         loader_class = CollatingLoader if reads_whole_batches(loader) else DividedLoader
-        # `share_metric` makes a `ReduceLROnPlateau` decide alike on all ranks, and leaves others as they are.
-        return loader_class(loader, loop), *map(loop.share_metric, schedulers)
+        return loader_class(loader, dealer, seed), *map(dealer.share_metric, schedulers)
 
     def _describe(self, loader: object, schedulers: Sequence[Any], epochs: int | None) -> dict[str, object]:
         """Returns the facts about `prepare`'s arguments that must be the same on all ranks.
@@ -198,29 +220,20 @@ class ScriptBatches:
                 )
         if epochs is not None and not (isinstance(epochs, int) and epochs >= 1):
             raise UsageError(f"prepare() got {epochs=}: it must be a whole number of at least 1")
-        takes_more_loaders = isinstance(self.divider, DividedLoop) and self.divider.has_loader
-        if self._worker.has_sampler and not takes_more_loaders:
+        takes_more_loaders = isinstance(self.divider, EqualParts)
+        if (self._worker.has_sampler or isinstance(self.divider, DividedScript)) and not takes_more_loaders:
             raise UsageError(
                 "the optimizer has its batches already: iterate over the same loader in every epoch"
             )
         return {**facts, "epochs": epochs}
 
-    def divide_in_loop(self, batch_size: int, *, has_loader: bool) -> DividedLoop:
-        """Makes the ranks divide the batches of the script's own loop, which come from a loader or else a sampler."""
+    def deal_with[D: Dealer](self, kind: type[D], batch_size: int) -> D:
+        """Gives each rank a part of every batch of the script's own loop, and returns the dealer."""
         if self._automatic is not None:
             self._automatic.divide_batches(self._worker)
-        self.divider = loop = DividedLoop(
-            self._worker,
-            self.clock,
-            self._automatic,
-            self._optimizer,
-            batch_size,
-            has_loader=has_loader,
-            # A strict loop raises an error, and not a warning, for a loss that it cannot weigh.
-            is_strict=not self.is_announced,
-        )
+        self.divider = dealer = kind(self._keeper, self.clock, self._automatic, batch_size)
         self._worker.has_sampler = True
-        return loop
+        return dealer
 
     def divide_with[D: DividedScript](
         self, new_divider: Callable[[GuardedWorker, StepClock, AutomaticChoice | None], D]

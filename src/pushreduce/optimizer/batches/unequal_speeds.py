@@ -66,7 +66,9 @@ class EqualStepsNotice:
         if self._worker.sharded:
             advice = 'pass pace="own", and give one machine\'s loader to optimizer.prepare()'
         else:
-            advice = "give one machine's loader to optimizer.prepare(), or divide_batches=True to a trainer"
+            advice = (
+                "give one machine's batches to a pushreduce.DividedStep, or divide_batches=True to a trainer"
+            )
         allows_unequal_sizes = self._is_automatic or self._worker.algorithm.follows_shares
         return remedy(
             advice if allows_unequal_sizes else f'choose algorithm="auto", and {advice}',

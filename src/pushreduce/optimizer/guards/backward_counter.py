@@ -15,7 +15,7 @@ class BackwardCounter:
     def __init__(self) -> None:
         self.count = 0
         self._parameters: Sequence[torch.Tensor] = ()
-        self._listeners: dict[Callable[[], None], Callable[[], None]] = {}
+        self._listeners: list[Callable[[], None]] = []
         self._hook: BackwardHook | None = None
 
     def watch(self, parameters: Sequence[torch.Tensor]) -> None:
@@ -26,24 +26,18 @@ class BackwardCounter:
             self._hook = None
         if self._listeners:
             trainable = [parameter for parameter in parameters if parameter.requires_grad]
-            self._hook = BackwardHook(trainable, -1, self._before_gradient, lambda _: True, self._after_pass)
+            self._hook = BackwardHook(trainable, -1, lambda: False, lambda _: True, self._after_pass)
 
-    def listen(
-        self, after_pass: Callable[[], None], before_gradient: Callable[[], None] = lambda: None
-    ) -> None:
-        self._listeners[after_pass] = before_gradient
+    def listen(self, after_pass: Callable[[], None]) -> None:
+        self._listeners.append(after_pass)
         if self._hook is None:
             self.watch(self._parameters)
 
     def stop_listening(self, after_pass: Callable[[], None]) -> None:
-        self._listeners.pop(after_pass, None)
+        if after_pass in self._listeners:
+            self._listeners.remove(after_pass)
         if not self._listeners:
             self.watch(self._parameters)
-
-    def _before_gradient(self) -> bool:
-        for listener in self._listeners.values():
-            listener()
-        return False
 
     def _after_pass(self) -> None:
         self.count += 1

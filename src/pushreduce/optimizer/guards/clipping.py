@@ -2,9 +2,7 @@
 
 Under DDP that function clips the mean gradient. Pipe-SGD and PowerSGD also update with a mean gradient. A call on
 exactly their parameters therefore leaves this rank's gradients unchanged, and sets the limit for the mean instead.
-
-Under all-reduce SGD, a prepared loop fetches the mean before any clipping if it has not arrived yet, and clips it at
-once. The limit is still recorded, because if a rank skips the step, the others take theirs with another mean.
+All-reduce SGD does the same whenever it averages in `step()`.
 """
 
 from __future__ import annotations
@@ -73,51 +71,31 @@ class _Request:
 
 
 class DeferredClipping(Guard):
-    """Hands the limit of a script's `clip_grad_norm_` to an algorithm, for as long as this object lives.
+    """Hands the limit of a script's `clip_grad_norm_` to an algorithm, for as long as this object lives."""
 
-    Args:
-        fetch_mean: Puts the ranks' mean in `.grad` if it can. Its argument says whether the step could clip instead.
-    """
-
-    def __init__(self, algorithm: Algorithm, fetch_mean: Callable[[bool], None]) -> None:
+    def __init__(self, algorithm: Algorithm) -> None:
         self._algorithm = algorithm
-        self._early = algorithm if isinstance(algorithm, EarlyAverage) else None
-        self._fetch_mean = fetch_mean
         self._own_limit = algorithm.updater.max_grad_norm
         self._local = rank_local_tensors(algorithm.model)
         self.request: _Request | None = None
         """The call that the next step carries out."""
-        self._is_of_mean = False
-        """Whether `.grad` held the ranks' mean at that call."""
-        self._adopted: float | None = None
         self._num_suspected = 0
         self._has_warned = False
         patches.install("torch.nn.utils:clip_grad_norm_", clip_later)
-        patches.install("torch.nn.utils:clip_grad_value_", _clip_values_of_mean)
         _in_use.add(self)
-
-    @property
-    def limit(self) -> float | None:
-        return self._adopted if self.request is None else self.request.limit
-
-    def adopt(self, limit: float | None) -> None:
-        """Takes the other ranks' limit for a step in which this rank has had nothing to clip."""
-        self.request = None
-        self._adopted = limit
 
     def continue_from(self, earlier: DeferredClipping) -> None:
         self.request = earlier.request
-        self._adopted = earlier._adopted
 
     def before_step(self) -> None:
-        if self.request is not None and not self._is_of_mean:
-            self._warn_if_changed(self.request)
-        limit = min((limit for limit in (self._own_limit, self.limit) if limit is not None), default=None)
-        is_clipped = self.request is not None and self._is_of_mean
-        self.adopt(None)
-        self._algorithm.updater.max_grad_norm = self._own_limit if is_clipped else limit
-        if self._early is not None:
-            self._early.limit_if_resent = limit
+        request, self.request = self.request, None
+        updater = self._algorithm.updater
+        if request is not None:
+            self._warn_if_changed(request)
+            updater.max_grad_norm = min(request.limit, self._own_limit or math.inf)
+        # A rank without gradients has had nothing to clip. It keeps the last limit, as the other ranks presumably do.
+        elif any(parameter.grad is not None for parameter in self._algorithm.parameters.parameters):
+            updater.max_grad_norm = self._own_limit
 
     def close(self) -> None:
         _in_use.discard(self)
@@ -140,6 +118,8 @@ class DeferredClipping(Guard):
             )
 
     def _covers(self, with_gradients: set[torch.Tensor]) -> bool:
+        if isinstance(self._algorithm, EarlyAverage) and self._algorithm.is_averaged:
+            return False  # The mean is in `.grad` already, where torch can clip it.
         # The optimizer may have parameters that the algorithm takes on only in the coming step.
         own = {
             *self._algorithm.parameters.parameters,
@@ -149,27 +129,14 @@ class DeferredClipping(Guard):
             parameter for parameter in own if parameter.grad is not None
         }
 
-    def _before_clipping(self, parameters: list[torch.Tensor], *, can_wait: bool) -> None:
-        """Fetches the mean gradient if the algorithm trains any of these parameters."""
-        is_lacking = self._early is not None and not self._early.is_averaged
-        if is_lacking and not set(parameters).isdisjoint(self._algorithm.parameters.parameters):
-            self._fetch_mean(can_wait)
-
     def _take(self, parameters: list[torch.Tensor], limit: float, norm: torch.Tensor) -> None:
-        """Records the limit for the step, and clips at once if `.grad` holds the mean."""
+        """Records the limit for the step."""
         earlier = self.request
-        was_of_mean = self._is_of_mean
-        self._is_of_mean = False
         if earlier is not None and not earlier.is_outdated():
             limit = min(limit, earlier.limit)
             earlier = None
-        if self._early is not None and self._early.is_averaged:
-            self._is_of_mean = True
-            # This is torch's factor, unless it is NaN: a rank may yet withdraw the part that has caused that.
-            self._early.clip_mean((limit / (norm + 1e-6)).clamp(max=1.0).nan_to_num(1.0))
         self.request = _Request(parameters, limit, norm)
-        # If all ranks have seen the same norm of a mean, they have skipped the step together.
-        if earlier is not None and not was_of_mean:
+        if earlier is not None:
             warnings.warn(
                 f"rank {self._algorithm.communicator.rank} did not call step() after clip_grad_norm_, which under this "
                 "algorithm returns each rank's own norm, so the other ranks may have stepped and its scheduler and "
@@ -198,7 +165,6 @@ def clip_later(
     only_measures = math.isinf(max_norm)
     can_wait = float(norm_type) == 2.0 or only_measures
     for clipping in list(_in_use):
-        clipping._before_clipping(parameters, can_wait=can_wait)
         with_gradients = [parameter for parameter in parameters if parameter.grad is not None]
         if can_wait and clipping._covers(set(with_gradients)):
             norm = torch.nn.utils.get_total_norm(_gradients_of(parameters), norm_type, *arguments, **keywords)
@@ -206,17 +172,3 @@ def clip_later(
                 clipping._take(with_gradients, float(max_norm), norm)
             return norm
     return original(parameters, max_norm, norm_type, *arguments, **keywords)
-
-
-@uncompiled
-def _clip_values_of_mean(
-    original: Callable[..., None],
-    parameters: torch.Tensor | Iterable[torch.Tensor],
-    *arguments: Any,
-    **keywords: Any,
-) -> None:
-    """Replaces `clip_grad_value_`, to first fetch the mean gradient."""
-    parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
-    for clipping in list(_in_use):
-        clipping._before_clipping(parameters, can_wait=False)
-    original(parameters, *arguments, **keywords)

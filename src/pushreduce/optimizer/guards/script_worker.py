@@ -52,8 +52,6 @@ class ScriptWorker(Worker):
         self.is_superseded = False
         self.has_stepped = False
         self.passes = BackwardCounter()
-        self.is_averaged_by_loop = False
-        """Whether a divided loop decides which backward passes average, because it must weigh them first."""
         self.weight_of_pass: float | None = None
         """The weight with which the present backward pass sends its gradients, inside `sending`."""
         self.loaded: LoadedState | None = None
@@ -93,7 +91,7 @@ class ScriptWorker(Worker):
     @property
     def averages_after_backward(self) -> bool:
         """Whether autograd's hooks may average the gradients by themselves, if the algorithm can."""
-        return self.coordinator.communicator.can_wait_in_backward and not self.is_averaged_by_loop
+        return self.coordinator.communicator.can_wait_in_backward
 
     @contextmanager
     def sending(self, weight: float) -> Iterator[None]:

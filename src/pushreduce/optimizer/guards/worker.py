@@ -52,16 +52,13 @@ class GuardedWorker(ScriptWorker):
         build: Callable[[list[nn.Parameter]], Algorithm],
     ) -> None:
         self.has_sampler = False
+        self._averages_in_step = False
         self.has_dropped_step = False
         """Whether the last step was dropped, because the other ranks had lost it in a restart."""
-        self.equal_samples: int | None = None
-        """What the coming step counts on every rank, if another worker's loop has already weighed the loss."""
         self.at_drain: Callable[[], None] = lambda: None
         """Called on all ranks at the end of every drain."""
         self.around_drain: Callable[[], AbstractContextManager[None]] = nullcontext
         """Returns a context for every drain, including one that another worker has asked for."""
-        self.fetch_mean: Callable[[bool], None] = lambda _: None
-        """Called before the script clips a rank's own gradients. See `DeferredClipping`."""
         self._weights = ShardGuard(self) if is_sharded(model) else ReplicaGuard(self)
         for other in workers_of(coordinator):
             # A forecast can be retracted only while the parameters are in its worker's buffer.
@@ -130,40 +127,33 @@ class GuardedWorker(ScriptWorker):
         is_like_ddp = False
         self._averaging = None
         if early is not None:
+            early.averages_early &= not self._averages_in_step
             is_like_ddp = early.averages_early and self.averages_after_backward
             # The method is looked up at each call, because a benchmark wraps it in a timer.
             self._averaging = AverageInBackward(self, early, lambda: self.average_gradients())
-        self._clipping = None if is_like_ddp or self.drift is None else self._new_clipping()
+        self._clipping = None if is_like_ddp or self.drift is None else DeferredClipping(self.algorithm)
         self.updates = Updates(
             self.algorithm, self.drift, is_averaged_in_backward=is_like_ddp, passes=self.passes
         )
-
-    def _new_clipping(self) -> DeferredClipping:
-        return DeferredClipping(self.algorithm, lambda can_wait: self.fetch_mean(can_wait))
 
     @property
     def _guards(self) -> list[Guard]:
         guards = self._averaging, *self._of_weights, self._clipping, self.updates
         return [guard for guard in guards if guard is not None]
 
-    def leave_averaging_to_loop(self) -> None:
-        """Keeps `backward()` from averaging by itself, because the ranks' weights differ. All ranks call it."""
-        self.is_averaged_by_loop = True
+    def average_in_step(self) -> None:
+        """Keeps `backward()` from averaging, because only the step knows a gradient's weight. All ranks call it."""
+        self._averages_in_step = True
         if self.early_average is not None:
             for guard in self._guards:
                 if guard not in self._of_weights:
                     guard.close()
             self._guard_gradients()
 
-    @property
-    def clipping_limit(self) -> float | None:
-        """The norm to which the script wants the coming step to clip the mean gradient."""
-        return None if self._clipping is None else self._clipping.limit
-
-    @clipping_limit.setter
-    def clipping_limit(self, limit: float | None) -> None:
+    def forget_clipping(self) -> None:
+        """Drops the script's request to clip the mean gradient of the coming step."""
         if self._clipping is not None:
-            self._clipping.adopt(limit)
+            self._clipping.request = None
 
     def _stop(self) -> None:
         for guard in self._guards:
@@ -232,20 +222,12 @@ class GuardedWorker(ScriptWorker):
                 guard.after_step()
             if self._clipping is None and self.drift is not None and not self.can_average:
                 # The ranks have given up averaging in `backward()`, so only the step can clip their mean.
-                self._clipping = self._new_clipping()
+                self._clipping = DeferredClipping(self.algorithm)
             if num_samples is not None and self._has_own_weights:
                 final_consensus.note_step(self.model, self.algorithm)
 
     def average_gradients(self, samples_of_step: int = 0) -> None:
         """Averages the gradients now, if the algorithm can and has not done so yet. See `EarlyAverage`."""
-        if not self.is_averaged_by_loop:
-            self._average(lambda early: early.average_gradients(samples_of_step))
-
-    def average_parts(self, *, has_failed: bool) -> None:
-        """Averages the gradients that a divided loop has weighed, if the algorithm can. See `EarlyAverage`."""
-        self._average(lambda early: early.average_parts(has_failed=has_failed))
-
-    def _average(self, average: Callable[[EarlyAverage], None]) -> None:
         if self.can_average:
             follow_optimizer(self, in_step=True)
         early = self.early_average
@@ -253,7 +235,7 @@ class GuardedWorker(ScriptWorker):
             with self.coordinator.lock, self.keeping_books():
                 self._restart_if_needed()
                 with self.coordinator.stepping(self.algorithm, "backward()"), torch.no_grad():
-                    average(early)
+                    early.average_gradients(samples_of_step)
 
     @property
     def can_average(self) -> bool:

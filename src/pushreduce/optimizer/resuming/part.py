@@ -40,7 +40,7 @@ class StateKeeper:
         self._automatic = None if worker.live else automatic
         self._of_joining = automatic if isinstance(automatic, JoiningChoice) else None
         self.completed_epochs: int | None = None
-        """The epochs of a prepared loader whose ranks take unequal steps, which their samples do not tell."""
+        """The epochs of a prepared loader, on which the order of its samples depends."""
         self.has_own_checkpoint = False
         """Whether this rank has loaded a state that it has saved itself, and which rank 0 therefore lacks."""
 

@@ -82,7 +82,7 @@ class SharedOverflows(BatchDivider):
         if was_spoilt:
             # The script has skipped the step after that pass. Clipping is only recorded for the coming step, so any
             # that the script has asked for must not carry over to this one.
-            worker.clipping_limit = None
+            worker.forget_clipping()
             self._num_passes = 0
         self._num_passes += 1
         self._is_spoilt = self._num_passes_to_spoil > 0

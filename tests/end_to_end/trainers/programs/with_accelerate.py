@@ -14,7 +14,7 @@ targets = (inputs[:, :10].sum(dim=1) > 0).long()
 loader = DataLoader(TensorDataset(inputs, targets), batch_size=32, shuffle=True)
 model = nn.Sequential(nn.Linear(20, 32), nn.ReLU(), nn.Linear(32, 2)).to(accelerator.device)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-optimizer = distributed = pushreduce.DistributedOptimizer(optimizer, model, algorithm="auto")
+optimizer = distributed = pushreduce.DistributedOptimizer(optimizer, model, algorithm="streaming")
 loader = optimizer.prepare(loader)
 model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
 for _ in range(5):

@@ -26,8 +26,8 @@ API = re.compile(
 )
 ONLY_FOR_THE_API = [
     # Prepared loops, samplers, joining and sharding
-    "optimizer/batches/loader.py", "optimizer/batches/loop/*", "optimizer/batches/queued_loop.py",
-    "optimizer/batches/script.py", "optimizer/batches/weighing.py", "optimizer/*sampler.py", "optimizer/joining.py",
+    "optimizer/batches/loader.py", "optimizer/batches/dealer.py", "optimizer/batches/queued_loop.py",
+    "optimizer/batches/script.py", "optimizer/batches/parts.py", "optimizer/*sampler.py", "optimizer/joining.py",
     "optimizer/guards/schedule.py", "optimizer/guards/sharded.py", "algorithms/worker/sharding/*",
     "integrations/accelerate*.py", "integrations/unsupported.py",
     # The arguments and methods of the API itself
@@ -42,7 +42,7 @@ MISUSES_OF_THE_API = [
     "call step() before finish()", "leave consensus() first", "call finish() first", 'pace="own"',
     "inside consensus()", "has left consensus()", "consensus() with further averages",
     "the optimizer has been closed", "a sharded model cannot train beside", "returns a DistributedOptimizer",
-    "has not been through optimizer.prepare()", "give one machine's loader to optimizer.prepare()",
+    "has not been through optimizer.prepare()", "give one machine's batches to a",
 ]  # fmt: skip
 OFFERS_OF_AN_EDIT = ["found no Trainer", "generates its own batches"]
 """Messages that first name `--ddp`, and then the lines with which a script can do without it."""

@@ -40,7 +40,7 @@ DATA_SETS = {
 
 def prepare(ranks, dataset):
     model = nn.Linear(1, 3)
-    optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters()), model, "auto", communicator=ranks)
+    optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters()), model, "lasgd", communicator=ranks)
     return optimizer.prepare(DataLoader(dataset, 16))
 
 

@@ -1,16 +1,12 @@
 """Runs a Lightning script for one device on all hosts. Its `Trainer` sees only its own process.
 
+The steps themselves are those of `integrations/lightning_steps`.
+
 | Module | Subject |
 | --- | --- |
-| `package` | The script's package, which is `lightning.pytorch` or `pytorch_lightning` |
 | `strategy` | Connects the hosts, and replaces the script's strategy |
 | `facts` | What the hosts compare before the first step |
 | `fit` | Keeps the hosts' data and decisions the same between the steps |
-| `steps` | Holds the micro-batches of a step until the last one has come |
-| `division` | Runs this rank's forward and backward passes of those micro-batches |
-| `records` | Records what a pass logs and collects, and replays it on all ranks |
-| `metric_states` | Takes what a pass adds to the metrics of torchmetrics, and adds it on all ranks |
-| `outlines` | Separates nested values into their shape and their numbers |
 | `files` | Which process writes checkpoints and logs |
 """
 
@@ -22,8 +18,8 @@ from functools import partial
 from typing import Any
 
 from pushreduce import patches
+from pushreduce.integrations.lightning_steps.package import Package
 from pushreduce.run.trainers.lightning import files
-from pushreduce.run.trainers.lightning.package import Package
 
 _attached: set[str] = set()
 """The names of Lightning's packages that have been patched."""

@@ -22,8 +22,8 @@ from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.host_facts import digest
 from pushreduce.communication.runtime.shared_folder import first_ranks_of
+from pushreduce.integrations.lightning_steps.package import Package
 from pushreduce.overrides import overriding, wrapping
-from pushreduce.run.trainers.lightning.package import Package
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

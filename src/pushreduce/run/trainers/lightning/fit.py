@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 from pushreduce.algorithms.worker.coordinator import coordinator_of
 from pushreduce.communication.interface.communicator import Communicator
+from pushreduce.integrations.lightning_steps.package import Package
+from pushreduce.integrations.lightning_steps.steps import DividedSteps
 from pushreduce.overrides import wrapping
 from pushreduce.run.trainers.lightning import facts
-from pushreduce.run.trainers.lightning.package import Package
-from pushreduce.run.trainers.lightning.steps import DividedSteps
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

@@ -21,13 +21,13 @@ from pushreduce.communication.runtime.agent import client
 from pushreduce.gradients.named_algorithm import Synchroniser, synchroniser_for
 from pushreduce.integrations.lightning_consensus import ConsensusStrategy
 from pushreduce.integrations.lightning_names import check_names
+from pushreduce.integrations.lightning_steps.metric_states import keep_from_syncing
+from pushreduce.integrations.lightning_steps.package import Package
 from pushreduce.optimizer import process
 from pushreduce.optimizer.optimizer import DistributedOptimizer
 from pushreduce.overrides import overriding, wrapping
 from pushreduce.run.trainers.lightning import facts, files
 from pushreduce.run.trainers.lightning.fit import SharedFit
-from pushreduce.run.trainers.lightning.metric_states import keep_from_syncing
-from pushreduce.run.trainers.lightning.package import Package
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
+from pushreduce.integrations.lightning_steps import metric_states
+from pushreduce.integrations.lightning_steps.outlines import filled, outline_of
+from pushreduce.integrations.lightning_steps.package import Package
 from pushreduce.overrides import overriding, wrapping
-from pushreduce.run.trainers.lightning import metric_states
-from pushreduce.run.trainers.lightning.outlines import filled, outline_of
-from pushreduce.run.trainers.lightning.package import Package
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

@@ -20,7 +20,7 @@ class Package(NamedTuple):
         return import_module(f"{self.name}.{path}")
 
     def has_own_hook(self, trainer: Trainer, hook: str, also_of: Collection[str] = ()) -> bool:
-        """Returns whether code outside Lightning defines this hook for the `LightningModule` or for a callback.
+        """Returns whether code outside Lightning and pushreduce defines this hook for the `LightningModule` or for a callback.
 
         Args:
             also_of: Lightning's own modules whose hooks count too, by paths such as "callbacks.spike".
@@ -30,5 +30,7 @@ class Package(NamedTuple):
         origins = (getattr(method, "__module__", None) or "" for method in methods if method is not None)
         prefix = f"{self.name}."
         return any(
-            not origin.startswith(prefix) or origin.removeprefix(prefix) in also_of for origin in origins
+            not origin.startswith((prefix, "pushreduce.integrations."))
+            or origin.removeprefix(prefix) in also_of
+            for origin in origins
         )

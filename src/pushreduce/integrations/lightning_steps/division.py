@@ -23,9 +23,9 @@ from pushreduce.gradients.splitting.logged_values import MicroBatchId
 from pushreduce.gradients.splitting.policy import SplitPolicy
 from pushreduce.gradients.splitting.rows import Layout
 from pushreduce.gradients.splitting.split import RowSlice, scale_gradients
+from pushreduce.integrations.lightning_steps.package import Package
+from pushreduce.integrations.lightning_steps.records import Record, Recorder, is_empty
 from pushreduce.overrides import overriding
-from pushreduce.run.trainers.lightning.package import Package
-from pushreduce.run.trainers.lightning.records import Record, Recorder, is_empty
 from pushreduce.settings.error_text import listed
 
 if TYPE_CHECKING:

@@ -23,10 +23,10 @@ import torch
 from pushreduce import torch_private
 from pushreduce.gradients.mean_gradient import MeanGradient
 from pushreduce.gradients.named_algorithm import successor_of
+from pushreduce.integrations.lightning_steps.division import Division, MicroBatch
+from pushreduce.integrations.lightning_steps.package import Package
 from pushreduce.optimizer import process
 from pushreduce.overrides import overriding, wrapping
-from pushreduce.run.trainers.lightning.division import Division, MicroBatch
-from pushreduce.run.trainers.lightning.package import Package
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

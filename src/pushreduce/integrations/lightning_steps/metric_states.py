@@ -142,9 +142,9 @@ def keep_from_syncing(model: nn.Module) -> None:
     if torch.distributed.is_available() and torch.distributed.is_initialized():
         for module in model.modules():
             if isinstance(module, Metric):
-                module.distributed_available_fn = _is_never_available
+                module.distributed_available_fn = is_never_available
 
 
-def _is_never_available() -> bool:
+def is_never_available() -> bool:
     """Tells a metric that there is no process group, in place of its `distributed_available_fn`."""
     return False
