@@ -16,6 +16,7 @@ nav:
       - A program for torchrun: docs/run_ddp.md
       - Sharded models: docs/sharded_models.md
       - Your own loop: docs/your_own_loop.md
+      - Named algorithms: docs/named_algorithms.md
       - What auto chooses: docs/automatic_choice.md
       - The slowest links: docs/slowest_links.md
       - What run does: docs/run_reference.md
