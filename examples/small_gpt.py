@@ -8,12 +8,31 @@ import gzip
 from pathlib import Path
 
 import torch
-from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+from transformers import (
+    GPT2Config,
+    GPT2LMHeadModel,
+    PrinterCallback,
+    Trainer,
+    TrainerCallback,
+    TrainingArguments,
+)
+from transformers.utils.logging import disable_progress_bar
 
 # The text is a fixed copy of an earlier version of the manual.
 TEXT = Path(__file__).with_name("small_gpt.txt.gz")
 BYTES_PER_ROW = 32
 NUM_HELD_OUT_ROWS = 192
+
+
+class LossTable(TrainerCallback):
+    """Prints a row for each evaluation."""
+
+    def on_train_begin(self, args, state, control, **kwargs):
+        print(" Step  Epoch  Held-out loss")
+
+    def on_evaluate(self, args, state, control, metrics, **kwargs):
+        print(f"{state.global_step:5}  {state.epoch:5.2f}  {metrics['eval_loss']:13.3f}", flush=True)
+
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--texts", type=Path, help="a folder of .md files to train on instead")
@@ -44,15 +63,22 @@ arguments = TrainingArguments(
     eval_strategy="steps",
     eval_steps=20,
     disable_tqdm=True,
+    dataloader_pin_memory=torch.cuda.is_available(),
     use_cpu=not torch.cuda.is_available(),
 )
+model = GPT2LMHeadModel(config)
+model.loss_type = "ForCausalLM"  # Transformers cannot tell this from the name of GPT-2's class.
 trainer = Trainer(
-    GPT2LMHeadModel(config),
+    model,
     arguments,
     train_dataset=rows[NUM_HELD_OUT_ROWS:],
     eval_dataset=rows[:NUM_HELD_OUT_ROWS],
+    callbacks=[LossTable],
 )
+trainer.remove_callback(PrinterCallback)
+disable_progress_bar()
 num_epochs = options.steps * options.batch_size / (len(rows) - NUM_HELD_OUT_ROWS)
 print(f"Training for {options.steps} steps, or {num_epochs:.1f} epochs")
 trainer.train()
 trainer.save_model()
+print(f"The model is in {arguments.output_dir}")

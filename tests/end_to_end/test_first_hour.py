@@ -62,7 +62,9 @@ def test_the_first_command_of_the_readme_lowers_the_held_out_loss(checkout, monk
     assert "pushreduce" not in (ROOT / "examples" / "small_gpt.py").read_text()
     *_, command = the_only("first_command").splitlines()
     output = run(f"{command} --steps 40 --batch-size 16", checkout)
-    first, last = map(float, re.findall(r"'eval_loss': '?([\d.]+)", output))
+    first, last = map(float, re.findall(r"(?m) [24]0 +[\d.]+ +([\d.]+)$", output))
+    assert "'eval_loss'" not in output
+    assert "loss_type" not in output
     assert last < first
     assert (checkout / "runs/small_gpt/model.safetensors").is_file()
 

@@ -7,7 +7,9 @@ Runs whose results are in runs/slow_links-small_gpt are not repeated.
 
 from __future__ import annotations
 
+import re
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from experiments.harness import own_results, timing
@@ -18,7 +20,6 @@ from experiments.slow_links.small_gpt.results import ALONE, HOOKS, UNDER_RUN
 from experiments.slow_links.unchanged_script import under_ddp
 from experiments.slow_links.unchanged_script.hosts import (
     chosen_width,
-    logged_values,
     on_own_cores,
     promised_model,
     timed_commands,
@@ -43,6 +44,12 @@ def _commands(system: str) -> list[str]:
     return under_ddp.commands(hook, bucket_mb, _SCRIPT, _HALF_THE_BATCH)
 
 
+def _held_out_losses(lines: Sequence[tuple[float, str]], start: float) -> dict[float, float]:
+    """Returns the losses in the example's table, by the seconds since `start` at which they were printed."""
+    rows = ((printed_at, re.fullmatch(r" *\d+ +[\d.]+ +([\d.]+)\s*", line)) for printed_at, line in lines)
+    return {printed_at - start: float(row[1]) for printed_at, row in rows if row}
+
+
 def _measure(folder: Path, system: str, run_number: int) -> None:
     """Adds a run to the CSV files in `folder`, or two runs of one machine, unless they have it already."""
     if run_number < len(results.read(folder).get(system, [])):
@@ -54,7 +61,7 @@ def _measure(folder: Path, system: str, run_number: int) -> None:
             key = {"system": system, "run": run_number + host}
             lines = hosts.lines_of(host)
             output = "".join(line for _, line in lines)
-            losses = logged_values(lines, "eval_loss", start)
+            losses = _held_out_losses(lines, start)
             points = [
                 key | {"step": number * results.STEPS_PER_EVALUATION, "seconds": logged_at, "loss": loss}
                 for number, (logged_at, loss) in enumerate(losses.items(), 1)

@@ -39,15 +39,6 @@ def chosen_width(output: str) -> str:
     return f"{widths[-1] or 32} bits" if widths else ""
 
 
-def logged_values(lines: Sequence[tuple[float, str]], name: str, start: float) -> dict[float, float]:
-    """Returns the values with which a `Trainer`'s logs of `name` begin, by the seconds since `start`."""
-    return {
-        printed_at - start: float(found[1])
-        for printed_at, line in lines
-        if (found := re.match(rf"\{{'{name}': '?([\d.]+)", line))
-    }
-
-
 def on_own_cores(commands: Sequence[str]) -> list[str]:
     """Returns the hosts' commands, each pinned to another core."""
     cores = sorted(os.sched_getaffinity(0))
