@@ -15,6 +15,7 @@ The script then clips the gradient and steps its optimizer, as on one machine.
 | Further module | Subject |
 | --- | --- |
 | `reports` | The small message that travels beside the gradients |
+| `trained_parameters` | Finds the parameters to average, and notices an unfrozen layer |
 | `replicas` | Keeps the ranks' weights and buffers equal |
 | `progress` | Measures the job's speed, and prints the lines about it |
 | `epochs` | A loop over epochs that resumes after the loss of a host |

@@ -129,10 +129,11 @@ class _StoredLoop:
         position = 0
         if restored is not None and epoch and getattr(self._loader, "persistent_workers", False):
             with self._generators.restoring():
-                iter(
-                    self._loader
-                )  # Starting the workers draws a number, which only the first epoch has done.
+                # Starting the workers draws a number, which only the first epoch has done.
+                iter(self._loader)
         if restored is not None:
+            # The script has repeated its lines before the epoch's first batch, which may have reset a running sum.
+            self._load_kept(restored)
             self._generators.set_state(restored["generators_at_epoch_start"])
         self._at_epoch_start = self._generators.state()
         snapshot = self._snapshot(epoch, position)
@@ -169,13 +170,16 @@ class _StoredLoop:
         self._generators.set_state(snapshot["generators"])
         if snapshot["gpu_generator"] is not None and torch.cuda.is_initialized():
             torch.cuda.set_rng_state(snapshot["gpu_generator"])
-        for each, state in zip(self._keep, snapshot["kept"], strict=True):
+        self._load_kept(snapshot)
+        return int(snapshot["epoch"])
+
+    def _load_kept(self, snapshot: Snapshot) -> None:
+        for each, state in zip(self._keep, _copy_of(snapshot["kept"]), strict=True):
             if isinstance(each, dict):
                 each.clear()
                 each.update(state)
             else:
                 each.load_state_dict(state)
-        return int(snapshot["epoch"])
 
 
 def _length_of(loader: Any) -> float:

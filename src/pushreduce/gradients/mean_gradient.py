@@ -11,6 +11,7 @@ import zlib
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
+from operator import methodcaller
 from typing import Any
 
 import torch
@@ -21,15 +22,14 @@ from pushreduce import torch_private
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.base.algorithm import migrate_algorithm_state
 from pushreduce.algorithms.base.group import group_of
-from pushreduce.algorithms.base.local_update import rate_of
+from pushreduce.algorithms.base.local_update import rate_of, restore_sparse_gradients
 from pushreduce.algorithms.base.progress import DeviceTimer, Stats, Timed
-from pushreduce.algorithms.base.rank_local import rank_local_tensors
 from pushreduce.algorithms.base.shares import Shares
-from pushreduce.algorithms.components.combined_optimizer import parameters_of
-from pushreduce.algorithms.worker.coordinator import coordinator_of, without_autograd
+from pushreduce.algorithms.components.combined_optimizer import parts_of
+from pushreduce.algorithms.worker.coordinator import AFTER_UNFREEZING, coordinator_of, without_autograd
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
-from pushreduce.communication.interface.handles import Handle
+from pushreduce.communication.runtime.accounting import account_of
 from pushreduce.compression.bit_chooser import BitChooser
 from pushreduce.compression.buckets import GradientBuckets
 from pushreduce.compression.gradient_sender import GradientSender, buckets_for
@@ -38,6 +38,7 @@ from pushreduce.gradients.combiner import Combiner
 from pushreduce.gradients.progress import Progress
 from pushreduce.gradients.replicas import Replicas
 from pushreduce.gradients.reports import Report, ReportExchange
+from pushreduce.gradients.trained_parameters import TrainedParameters
 from pushreduce.optimizer import trainers
 from pushreduce.optimizer.batches.notices import Notices
 from pushreduce.optimizer.collectives.sync_batchnorm import synchronise_batchnorm
@@ -48,8 +49,14 @@ from pushreduce.optimizer.resuming import plain_optimizer
 from pushreduce.optimizer.resuming.part import notice_of_other
 from pushreduce.optimizer.resuming.saved_state import own_state_in
 from pushreduce.optimizer.same_model import compare_code, compare_tensors
+from pushreduce.overrides import overriding
 from pushreduce.settings.format_version import check_format
 from pushreduce.uncompiled import uncompiled
+
+_ALL_TAKE_EVERY_STEP = (
+    "all ranks must take every step, so load checkpoints and end training on all ranks at once"
+)
+_WAIT = methodcaller("wait")
 
 
 class MeanGradient(Combiner):
@@ -82,24 +89,20 @@ class MeanGradient(Combiner):
         self.number = group_of(communicator).join()
         self.worker_of_rank = range(communicator.size)
         self.stats = Stats()
-        self.device_timer = DeviceTimer(self.stats, self.device) if self.device.type == "cuda" else None
         self.before_closing = lambda: None
         self.is_automatic = compression.is_auto
         is_one_host = communicator.local_size == communicator.size
         self._compression = Compression() if compression.is_auto and is_one_host else compression
         self._has_residuals = has_residuals
-        self.parameters: list[nn.Parameter] = []
-        """The parameters in the buckets. One that the script freezes stays among them."""
-        self._signature: int | None = None
-        """The result of `_present_parameters` for which the buckets were built."""
-        self._num_builds = self._num_groups = 0
-        self._outside: list[torch.Tensor] = []
+        self.awaits_first_step = True
+        """Whether the trainer has yet to ask `successor_of` about its loaded state."""
+        self._num_builds = 0
         self._buckets: GradientBuckets | None = None
         self._sender: GradientSender
         self._hooks: list[RemovableHandle] = []
         self._weight: float | None = None
         """The weight with which gradients leave, during the last pass."""
-        self._is_in_step = False
+        self._is_in_step = self._is_in_consensus = False
         self._loaded: dict[str, Any] | None = None
         """A state of the buckets that waits for the next step."""
         with self.coordinator.stopwatch.setting_up():
@@ -107,8 +110,10 @@ class MeanGradient(Combiner):
             refuse_sharded(model, optimizer)
             ddp.keep_wrappers_passive(model)
             compare_tensors(self.coordinator, model, optimizer)
-            self._replicas = Replicas(communicator, model, optimizer, str(self.number))
-        self.shares = Shares(self, 1, wait=lambda handle: self.coordinator.wait_in_round(handle.done))
+            self._trained = TrainedParameters(model, optimizer)
+            self._replicas = Replicas(communicator, model, optimizer, self.parameters, str(self.number))
+        self.device_timer = DeviceTimer(self.stats, self.device) if self.device.type == "cuda" else None
+        self.shares = Shares(self, 1, wait=lambda handle: self._wait_for_ranks(handle.done))
         self.progress = Progress(self.coordinator, self.shares, self.device, is_automatic=self.is_automatic)
         self.clock = self.progress.clock
         self.notices = Notices(communicator, self.progress)
@@ -119,7 +124,12 @@ class MeanGradient(Combiner):
 
     @property
     def device(self) -> torch.device:
-        return parameters_of(self.optimizer)[0].device
+        return self.parameters[0].device
+
+    @property
+    def parameters(self) -> list[nn.Parameter]:
+        """The parameters whose gradients are averaged."""
+        return self._trained.parameters
 
     @property
     def is_closed(self) -> bool:
@@ -140,9 +150,9 @@ class MeanGradient(Combiner):
         if self._is_in_step:
             return
         self._is_in_step = True
-        if self._signature is None:
+        if self._buckets is None:
             self.progress.begin_training(self.optimizer)
-        if self._present_parameters()[1] != self._signature:
+        if self._buckets is None or self._trained.have_changed() or not self._sender.fit():
             self._build_buckets()
         self._take_loaded_state()
 
@@ -191,22 +201,23 @@ class MeanGradient(Combiner):
 
     def _average(self, factor: float, checksum: int) -> bool:
         """Puts the means in `.grad`, unless the ranks' checksums differ. Returns whether they were equal."""
-        refuse_outside(self._outside)
+        refuse_outside(self._trained.outside)
         with self._timed("communication_seconds"):
             exchange = ReportExchange(self.coordinator, f"reports.{self.number}", self._report(checksum))
             self._sender.send_remaining(factor)
             self._replicas.send_statistics()
         with self._timed("blocked_seconds"):
-            self.coordinator.wait_in_round(exchange.done)
+            self._wait_for_ranks(exchange.done)
             reports = exchange.wait()
-            means = self._sender.receive(self._wait)
+            # All ranks have sent everything by now. Waiting for a handle, unlike polling it, lets the CPU run ahead.
+            means = self._sender.receive(_WAIT)
+            self._replicas.share_buffers(reports)
         assert self._buckets is not None
         have_same_batches = len({report.batches for report in reports}) == 1
-        have_unfrozen = any(report.parameters != self._signature for report in reports)
+        have_unfrozen = any(report.has_new_parameters for report in reports)
         if not have_same_batches or have_unfrozen or any(report.must_resend for report in reports):
             # These means are not the step's. Each rank still has its own gradients, because only copies travel.
             self._buckets.reset_residuals()
-            self._replicas.receive_statistics(self._wait)
             if have_unfrozen:
                 self._build_buckets()
                 self._take_loaded_state()
@@ -214,19 +225,20 @@ class MeanGradient(Combiner):
         with self._timed("communication_seconds"):
             self._place(means, reports)
         with self._timed("blocked_seconds"):
-            self._replicas.end_step(reports, self._wait)
+            self._replicas.before_update()
         self._replicas.take_rates(reports[0].learning_rates)
         return True
 
     def _report(self, checksum: int) -> Report:
         buffers = self._replicas.buffers
+        groups = self.optimizer.param_groups[: self._trained.num_groups]  # All reports are equally long.
         return Report(
             batches=checksum,
-            parameters=self._present_parameters()[1],
+            has_new_parameters=self._trained.have_changed(),
             buffers=buffers.layout(),
             has_new_buffers=buffers.have_changed(),
             must_resend=self._sender.changed() is not None,
-            learning_rates=[rate_of(group) for group in self.optimizer.param_groups[: self._num_groups]],
+            learning_rates=[rate_of(group) for group in groups],
             has_gradient=[parameter.grad is not None for parameter in self.parameters],
         )
 
@@ -249,6 +261,8 @@ class MeanGradient(Combiner):
             torch_private.foreach_copy_(gradients, sources)
         if unused:
             self._buckets.keep_discarded(unused)
+        for part in parts_of(self.optimizer):
+            restore_sparse_gradients(part)
 
     def _scale_gradients(self, factor: float) -> None:
         gradients = [parameter.grad for parameter in self.parameters if parameter.grad is not None]
@@ -260,7 +274,9 @@ class MeanGradient(Combiner):
 
         def wait() -> torch.Tensor:
             with self._timed("blocked_seconds"):
-                return self._wait(handle)
+                if self.works_alone:  # No reports have shown that all ranks are in this step.
+                    self._wait_for_ranks(handle.done)
+                return handle.wait()
 
         return wait
 
@@ -268,58 +284,44 @@ class MeanGradient(Combiner):
         self.works_alone = True
         self._replicas.settle()
 
-    def _wait(self, handle: Handle) -> torch.Tensor:
-        self.coordinator.wait_in_round(handle.done)
-        return handle.wait()
+    def _wait_for_ranks(self, is_done: Callable[[], bool]) -> None:
+        """Waits for a message of all ranks, and raises CoordinationError if one has left the steps."""
+        self.coordinator.wait_in_round(is_done, _ALL_TAKE_EVERY_STEP)
 
     def _timed(self, counter: str) -> Timed:
         return Timed(self.stats, counter, self.communicator.clock, self.device_timer)
 
     # -- the parameters ----------------------------------------------------------------------------------------------
 
-    def _present_parameters(self) -> tuple[list[nn.Parameter], int]:
-        """Returns the parameters that belong in the buckets now, and a checksum that changes with them."""
-        known = set(self.parameters)
-        local = rank_local_tensors(self.model)
-        parameters = [
-            parameter
-            for parameter in self.model.parameters()
-            if (parameter.requires_grad or parameter in known) and parameter not in local
-        ]
-        is_same = len(parameters) == len(known) and known.issuperset(parameters)
-        if is_same and self._signature is not None and self._sender.fit():
-            return parameters, self._signature
-        shapes = [(parameter.shape, parameter.dtype) for parameter in parameters]
-        return parameters, zlib.crc32(repr((self._num_builds, shapes)).encode())
-
     def _build_buckets(self) -> None:
         """Builds the buckets in the first step, and again after the script has unfrozen a layer. It is collective."""
-        parameters, signature = self._present_parameters()
-        if not parameters:
-            raise UsageError("the model has no trainable parameter: set requires_grad on those to train")
-        self._num_groups = len(self.optimizer.param_groups)
+        # The script may have frozen a layer between the constructor and the first step.
+        earlier = [] if self._buckets is None else self.parameters
+        trained = TrainedParameters(self.model, self.optimizer, earlier)
+        parameters = trained.parameters
         with self.coordinator.stopwatch.setting_up(), without_autograd():
-            own = signature, self._num_groups
-            if len(set(self.coordinator.all_gather_object("a step with new parameters", own))) > 1:
+            call = AFTER_UNFREEZING if earlier else "the first step"
+            if len(set(self.coordinator.all_gather_object(call, zlib.crc32(trained.layout().encode())))) > 1:
                 raise UsageError(
-                    "the ranks train different parameters: unfreeze and add layers on all ranks, and between two "
+                    "the ranks train different parameters: unfreeze and add layers on all ranks and between two "
                     "steps, because a rank may not run every forward pass"
                 )
-            if self._buckets is not None:
+            if earlier:
                 self._loaded = self._loaded or self._residuals_for(parameters)
             self._remove_hooks()
-            self.parameters, self._signature = parameters, signature
+            self._trained = trained
             self._num_builds += 1
-            of_model = {*self.model.parameters()}
-            self._outside = [each for each in parameters_of(self.optimizer) if each not in of_model]
             self._replicas.follow(parameters)
             self._buckets, layout = buckets_for(
                 self.communicator,
                 parameters,
                 self._compression,
+                overlaps=not self._compression.rank,  # Low-rank factors are too small for several messages.
                 name=f"gradients.{self.number}.{self._num_builds}",
                 has_residuals=self._has_residuals,
             )
+            if earlier:  # A new layer may be a SyncBatchNorm.
+                synchronise_batchnorm(self.model, self.coordinator, self.device)
         self._sender = GradientSender(self._buckets, parameters, layout, self.stats)
         self._hooks = [
             parameter.register_post_accumulate_grad_hook(partial(self._gradient_is_ready, index))
@@ -370,13 +372,17 @@ class MeanGradient(Combiner):
 
     @contextmanager
     def consensus(self, *_: object) -> Iterator[None]:
-        """Returns the context in which a trainer evaluates or saves. All ranks must enter it.
+        """Returns the context in which a trainer evaluates or saves. All ranks enter it, and it may be nested.
 
         The ranks hold the same model anyway, unless each works alone. They then take that of rank 0.
         """
-        self.settle()
-        with self.coordinator.stopwatch.during("evaluation"):
+        if self._is_in_consensus:  # A callback may save or evaluate on a single rank there.
             yield
+            return
+        with account_of(self.communicator).during("evaluation"), overriding(self, _is_in_consensus=True):
+            self.settle()
+            with self.coordinator.stopwatch.during("evaluation"):
+                yield
 
     def settle(self) -> None:
         """Completes the small messages in flight. It is collective."""

@@ -6,7 +6,7 @@ Each rank keeps the gradient of its own rows, and the algorithm communicates in 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -16,6 +16,8 @@ from pushreduce import algorithms, torch_private
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE
 from pushreduce.algorithms.auto.choice import Choice, choose_fastest_host
 from pushreduce.algorithms.auto.facts import Job
+from pushreduce.algorithms.base.local_update import refuse_closure
+from pushreduce.algorithms.components.optimizer_state import keeping_state
 from pushreduce.communication.interface.agreement import build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
@@ -49,6 +51,7 @@ def synchroniser_for(
     settings: Mapping[str, Any],
 ) -> Synchroniser:
     """Returns what a trainer's divided steps need for an algorithm and its settings. It is collective."""
+    refuse_closure(optimizer)
     if algorithm == algorithms.AUTO and not settings:
         return MeanGradient(model, optimizer, ranks, compression_named(algorithms.AUTO))
     if algorithm == ALL_REDUCE.algorithm and settings.keys() <= _OF_MEAN:
@@ -82,6 +85,12 @@ class _Successor(DistributedOptimizer):
         super().__init__(
             mean.optimizer, mean.model, algorithms.AUTO, communicator=mean.communicator, divide_batches=True
         )
+        assert self._automatic is not None
+        self._automatic.is_resumed = mean.progress.is_resumed
+
+    def _register(self, *, has_loaded_part: bool) -> None:
+        # The optimizer's state comes from this job's own steps, so no part of it has been lost.
+        super()._register(has_loaded_part=True)
 
     def adopt(self, choice: Choice, when: str) -> None:
         """Prints a choice, and switches to it. It is collective."""
@@ -97,16 +106,15 @@ def successor_of(mean: MeanGradient) -> DistributedOptimizer | None:
     """
     if not mean.is_automatic:
         return None
-    coordinator = mean.coordinator
-    if not mean.clock.num_steps:
-        is_bound = has_choice(plain_optimizer.waiting_for(mean.optimizer))
-        return _Successor(mean) if any(coordinator.all_gather_object("the first step", is_bound)) else None
+    if mean.awaits_first_step:
+        mean.awaits_first_step = False
+        return _successor_for_stored_choice(mean)
     if (step := mean.progress.fastest_host.take_losing_step()) is None:
         return None
     job = mean.progress.job or Job()
     rest_of_job = job._replace(num_steps=max(job.num_steps - mean.clock.num_steps, 1))
     mean.settle()
-    with coordinator.stopwatch.setting_up():
+    with mean.coordinator.stopwatch.setting_up():
         choice = choose_fastest_host(
             mean.communicator, mean.model, mean.optimizer, mean.parameters, rest_of_job, step
         )
@@ -115,6 +123,16 @@ def successor_of(mean: MeanGradient) -> DistributedOptimizer | None:
         successor = _Successor(mean)
         successor.adopt(choice, f"from step {mean.clock.next_step} on, ")
     return successor
+
+
+def _successor_for_stored_choice(mean: MeanGradient) -> DistributedOptimizer | None:
+    own = has_choice(plain_optimizer.waiting_for(mean.optimizer))
+    have_choices = mean.coordinator.all_gather_object("the loaded state", own)
+    if not any(have_choices):
+        return None
+    # Under local steps, each host has saved its own momentum. That of rank 0 is outdated if another trains alone.
+    with keeping_state(mean.optimizer, offloads=True) if all(have_choices) else nullcontext():
+        return _Successor(mean)
 
 
 class OwnGradients(DividedScript, Combiner):

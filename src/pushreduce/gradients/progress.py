@@ -36,7 +36,7 @@ class Progress:
         self.job: Job | None = Job()
         self.has_named_model = not is_automatic
         """Whether no line will yet say which model the job gives."""
-        self._is_resumed = False
+        self.is_resumed = False
         self.clock = StepClock(coordinator.stopwatch, device)
         self.meter = SpeedMeter(coordinator, self.clock) if can_send_directly(ranks) else None
         if self.meter is not None and not is_automatic:
@@ -53,7 +53,7 @@ class Progress:
     def begin_training(self, optimizer: torch.optim.Optimizer) -> None:
         """Notes that the first step begins, which may follow those of a loaded state."""
         self.clock.num_earlier_steps = self.clock.num_earlier_steps or steps_in_state(optimizer)
-        self._is_resumed = self.clock.num_earlier_steps > 0
+        self.is_resumed = self.clock.num_earlier_steps > 0
         account_of(self._ranks).begin("training")
 
     def end_step(self, stepper: Stepper) -> None:
@@ -81,4 +81,4 @@ class Progress:
 
     def _say(self, line: str) -> None:
         if self._ranks.rank == 0:
-            say_above_bars(f"pushreduce: {since_resuming(line) if self._is_resumed else line}")
+            say_above_bars(f"pushreduce: {since_resuming(line) if self.is_resumed else line}")

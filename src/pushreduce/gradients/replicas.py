@@ -7,7 +7,7 @@ hardware that rounds an update differently.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import torch
 from torch import nn
@@ -50,16 +50,22 @@ class Replicas:
     """One rank's copy of the model and the optimizer. The constructor gives all ranks the model of rank 0."""
 
     def __init__(
-        self, ranks: Communicator, model: nn.Module, optimizer: torch.optim.Optimizer, name: str
+        self,
+        ranks: Communicator,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        parameters: Sequence[nn.Parameter],
+        name: str,
     ) -> None:
         self._ranks = ranks
         self._model = model
         self._optimizer = optimizer
         self._name = name
         broadcast_model(ranks, model)
-        self._parameters: Sequence[nn.Parameter] = []
+        self._parameters = parameters
         self._drift: DriftCheck | None = None
-        self._statistics: Handle | None = None
+        self._statistics: list[tuple[list[torch.Tensor], Handle]] = []
+        """The running statistics that are in flight, with one message for each dtype."""
         self._layers_with_statistics: list[nn.Module] = []
         self.buffers = WatchedBuffers(model)
         self.norm_limits = NormLimits(ranks, [], name)
@@ -96,35 +102,36 @@ class Replicas:
 
     def send_statistics(self) -> None:
         """Starts to send rank 0's running statistics. They change in every step, so no rank is asked first."""
-        if tensors := self._running_statistics():
-            own = torch.cat([tensor.detach().flatten() for tensor in tensors]).double()
+        by_dtype: dict[torch.dtype, list[torch.Tensor]] = {}
+        for layer in self._layers_with_statistics:
+            for buffer in layer.buffers(recurse=False):
+                by_dtype.setdefault(buffer.dtype, []).append(buffer.data.view(-1))
+        for dtype, vectors in by_dtype.items():
+            # In float64, the mean of this and the other ranks' zeros rounds back to rank 0's values.
+            own = torch.cat(vectors).double()
             share = own * self._ranks.size if self._ranks.rank == 0 else torch.zeros_like(own)
-            self._statistics = self._ranks.average_async(share, f"statistics.{self._name}")
+            handle = self._ranks.average_async(share, f"statistics.{self._name}.{dtype}")
+            self._statistics.append((vectors, handle))
 
-    def end_step(self, reports: Sequence[Report], wait: Callable[[Handle], torch.Tensor]) -> None:
-        """Undoes what the ranks' different passes have done to their copies. It is collective."""
-        self.receive_statistics(wait)
+    def share_buffers(self, reports: Sequence[Report]) -> None:
+        """Gives this rank the buffers that the passes have left on rank 0. It is collective."""
+        while self._statistics:
+            vectors, handle = self._statistics.pop(0)
+            values = handle.wait()
+            if self._ranks.rank > 0:
+                values = (values if vectors[0].is_floating_point() else values.round()).to(vectors[0].dtype)
+                torch_private.foreach_copy_(vectors, list(values.split(list(map(len, vectors)))))
         # A cache may have grown on only one rank, and then cannot be copied.
         if any(report.has_new_buffers for report in reports) and len({each.buffers for each in reports}) == 1:
             device = self._parameters[0].device
             broadcast_tensors(self._ranks, self.buffers.tensors(), f"buffers.{self._name}", device)
             self.buffers.accept()
+
+    def before_update(self) -> None:
+        """Shares the rows that `max_norm` has shrunk, and now and then compares the weights. It is collective."""
         self.norm_limits.share()
         assert self._drift is not None
         self._drift.before_update()
-
-    def receive_statistics(self, wait: Callable[[Handle], torch.Tensor]) -> None:
-        """Takes the statistics that `send_statistics` has sent, if any."""
-        if (handle := self._statistics) is None:
-            return
-        self._statistics = None
-        tensors = self._running_statistics()
-        parts = wait(handle).split([tensor.numel() for tensor in tensors])
-        values = [
-            (part if tensor.is_floating_point() else part.round()).view_as(tensor)
-            for part, tensor in zip(parts, tensors, strict=True)
-        ]
-        torch_private.foreach_copy_([tensor.data for tensor in tensors], values)
 
     def take_rates(self, of_rank_0: Sequence[float]) -> None:
         """Gives the optimizer the learning rates of rank 0, if a schedule that follows the clock has set others."""
@@ -136,6 +143,3 @@ class Replicas:
         """Completes the comparison of the weights that is in flight."""
         if self._drift is not None:
             self._drift.settle()
-
-    def _running_statistics(self) -> list[torch.Tensor]:
-        return [buffer for layer in self._layers_with_statistics for buffer in layer.buffers(recurse=False)]

@@ -21,8 +21,8 @@ class Report(NamedTuple):
 
     batches: int
     """A checksum of the batches."""
-    parameters: int
-    """A checksum of the trainable parameters' shapes, which changes if a pass has unfrozen a layer."""
+    has_new_parameters: int
+    """Whether a pass has unfrozen a layer."""
     buffers: int
     """A checksum of the buffers' shapes."""
     has_new_buffers: int

@@ -49,6 +49,14 @@ def rescale_to_mean(parameters: Sequence[nn.Parameter], num_samples: int, loss_d
         torch_private.foreach_mul_(gradients, loss_divisor / num_samples)
 
 
+def restore_sparse_gradients(optimizer: torch.optim.Optimizer) -> None:
+    """Makes the gradients of `SparseAdam` sparse again, after they have been averaged as dense tensors."""
+    for group in optimizer.param_groups if isinstance(optimizer, torch.optim.SparseAdam) else ():
+        for parameter in group["params"]:
+            if parameter.grad is not None and not parameter.grad.is_sparse:
+                parameter.grad = parameter.grad.to_sparse(1)
+
+
 def clear_gradients(optimizer: torch.optim.Optimizer, set_to_none: bool) -> None:
     """Calls `zero_grad`, which takes no argument in some wrappers of optimizers."""
     if set_to_none and len(signature(optimizer.zero_grad).parameters) == 0:

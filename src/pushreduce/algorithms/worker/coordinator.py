@@ -340,7 +340,7 @@ class Coordinator:
         """Notes that a hook has all buckets of a backward pass."""
         self._position = self._position._replace(num_rounds=self._position.num_rounds + 1)
 
-    def wait_in_round(self, is_done: Callable[[], bool]) -> None:
+    def wait_in_round(self, is_done: Callable[[], bool], remedy: str = _SAME_CALLS) -> None:
         """Waits for an average of the latest round. Unlike a call, that costs no message.
 
         Raises:
@@ -350,9 +350,9 @@ class Coordinator:
         try:
             self.communicator.wait_until(lambda: is_done() or bool(self._call_before_round()))
         except RankEndedError as error:
-            raise left_alone(rank, f"backward(){call_site()}", "another rank has ended") from error
+            raise left_alone(rank, f"backward(){call_site()}", "another rank has ended", remedy) from error
         if call := self._call_before_round():
-            raise left_alone(rank, f"backward(){call_site()}", call)
+            raise left_alone(rank, f"backward(){call_site()}", call, remedy)
 
     def _call_before_round(self) -> str:
         """Says which rank waits for this one in a call that it has made before the latest round, or returns ""."""
@@ -464,7 +464,8 @@ class Coordinator:
     def _wait_unless_needed(self, gathering: Gathering, own: Header) -> bool:
         """Waits for all ranks. Returns True as soon as one of them needs this rank to drain."""
         # Before training, rank 0 may prepare data for any length of time.
-        is_limited = self._has_time_limit and self._left_step_at is not None
+        has_divided_step = bool(self.other_steppers and self._position.num_rounds)
+        is_limited = self._has_time_limit and (self._left_step_at is not None or has_divided_step)
         limit = self._channel.time_limit_seconds if is_limited else math.inf
         seen = self._channel.statuses()
         deadline = self._clock.now() + limit

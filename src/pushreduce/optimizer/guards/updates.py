@@ -12,8 +12,9 @@ from pushreduce import torch_private
 from pushreduce.algorithms.base.algorithm import Algorithm
 from pushreduce.algorithms.base.differing import checksums_of
 from pushreduce.algorithms.base.early_average import EarlyAverage
+from pushreduce.algorithms.base.local_update import restore_sparse_gradients
 from pushreduce.algorithms.base.rank_local import rank_local_tensors
-from pushreduce.algorithms.components.combined_optimizer import parameters_of, parts_of
+from pushreduce.algorithms.components.combined_optimizer import parts_of
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.interface.remedies import remedy
 from pushreduce.optimizer.guards.backward_counter import BackwardCounter
@@ -121,10 +122,7 @@ class Updates(Guard):
 
     def _run_optimizer(self) -> None:
         for part in self._parts:
-            if isinstance(part, torch.optim.SparseAdam):  # Its gradients were averaged as dense tensors.
-                for parameter in parameters_of(part):
-                    if parameter.grad is not None and not parameter.grad.is_sparse:
-                        parameter.grad = parameter.grad.to_sparse(1)
+            restore_sparse_gradients(part)
         step: Callable[[], object] = self._optimizer.step
         for master_weights in self.master_weights:
             step = partial(master_weights.update, step)

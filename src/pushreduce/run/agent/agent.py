@@ -530,7 +530,6 @@ class Agent:
         For example, if the members have 2 and 3 processes, the first has ranks 0 and 1, and the second 2, 3 and 4.
         """
         if self._own.resumption == "none":  # A lost host would end the job, so an outage gets more time.
-            self._patience_if_resumable = self._network.patience_seconds
             self._network.patience_seconds = outage.given_seconds() or outage.DEFAULT_SECONDS
         addresses = [
             RankAddress(member.name, member.attempt_id, index)
@@ -558,8 +557,7 @@ class Agent:
         relay = SignalRelay(script, self._label_of(self._own))
         for others in self._ticks(script):
             if script.hands_over_state and self._own.resumption != "on demand":
-                if self._own.resumption == "none":
-                    self._network.patience_seconds = self._patience_if_resumable
+                self._network.patience_seconds = outage.given_seconds() or _OUTAGE_SECONDS_IF_RESUMABLE
                 self._publish(resumption="on demand")
             if self._options.is_ddp:
                 self._relay_signal(relay, script, others)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from lightning_utilities.core.apply_func import apply_to_collection
 
+from pushreduce.algorithms.auto.choice import is_local
 from pushreduce.gradients.micro_batches import DividedMicroBatches
 from pushreduce.gradients.named_algorithm import Synchroniser, combiner_of, stepped_by
 from pushreduce.gradients.passes import DividedPasses, with_own_generators
@@ -92,6 +93,8 @@ class Division:
         self._has_own_hook = partial(package.has_own_hook, trainer)
         self.synchroniser = synchroniser
         self.optimizer = stepped_by(synchroniser)
+        self._may_read_loss = self.optimizer is not synchroniser and not is_local(type(self.optimizer))
+        """Whether Lightning's closure goes to an unknown optimizer, whose step size may depend on the loss."""
         self.divider = DividedMicroBatches(combiner_of(synchroniser), trainer.accumulate_grad_batches)
         self._num_job_steps = trainer.estimated_stepping_batches
         self.divider.expect_steps(self._num_job_steps, trainer.global_step)
@@ -182,10 +185,10 @@ class Division:
             may_edit_after_pass=any(map(self._has_own_hook, _AFTER_EACH_PASS)),
             may_edit_before_update=any(map(self._has_own_hook, before_update)),
         ) as row_slices:
-            # Every rank has run the step's earlier passes, and their gradient must count once in the ranks' sum. With
-            # local steps, a rank counts by its share of the rows, so an idle one would lose an equal part.
-            if zero_grad is None:
-                scale_gradients(list(self._module.parameters()), self.divider.own_share)
+            # Every rank has the gradients of the step's earlier passes, and those that the optimizer never clears. They
+            # must count once in the ranks' sum. With local steps, a rank counts by its share of the rows, so an idle
+            # one would lose an equal part.
+            scale_gradients(list(self._module.parameters()), self.divider.own_share)
             for row_slice in row_slices:
                 self._run_slice(micro_batches[row_slice.number], row_slice)
         if of_rank_0 := self._step.take_back(inputs):
@@ -247,9 +250,9 @@ class Division:
 
     @property
     def _reads_outputs(self) -> bool:
-        """Whether any hook may read what `training_step` returns."""
+        """Whether any hook or the optimizer may read what `training_step` returns."""
         at_batch_end = self._has_own_hook("on_train_batch_end", _READERS_OF_OUTPUTS)
-        return at_batch_end or self._has_own_hook("optimizer_step")
+        return at_batch_end or self._may_read_loss or self._has_own_hook("optimizer_step")
 
     # -- a pass ----------------------------------------------------------------------------------------------------
 

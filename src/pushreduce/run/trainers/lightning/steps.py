@@ -238,15 +238,10 @@ class DividedSteps:
         division = self._current_division()
         divider = division.divider
         is_automatic = self._trainer.lightning_module.automatic_optimization
-        # The script's optimizer gets no closure here. Under a gradient scaler, it gets none on one machine either.
+        # A wrapped optimizer gets no closure. Under a gradient scaler, it gets none on one machine either.
+        wrapped = getattr(division.synchroniser, "wrapped", None)
         has_scaler = getattr(self._trainer.precision_plugin, "scaler", None) is not None
-        if (
-            is_automatic
-            and not has_scaler
-            and torch_private.has_scripts_code_in_step(
-                getattr(division.optimizer, "wrapped", division.optimizer)
-            )
-        ):
+        if is_automatic and not has_scaler and wrapped and torch_private.has_scripts_code_in_step(wrapped):
             divider.notices.note_difference(
                 "the optimizer's step pre-hook runs after the backward pass and not before it, which matters only if "
                 "it reads or changes the weights or the gradients (edit gradients in on_before_optimizer_step)"
