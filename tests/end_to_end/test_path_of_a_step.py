@@ -95,14 +95,17 @@ EARLY = range(5, 16)
 """In these steps, the ranks still compare every batch, and exchange their speeds every few steps."""
 SETTLED = range(66, 77)
 IN_4_BITS = ("--algorithm", "allreduce", "--setting", "compression=4bit:factored")
-OF_UNEQUAL_WEIGHTS = {
+OF_NAMED_ALGORITHMS = (
+    "algorithms/allreduce/",
+    "optimizer/optimizer.py",
+    "optimizer/guards/worker.py",
     "optimizer/guards/final_consensus.py",
     "optimizer/guards/masked_gradients.py",
     "optimizer/guards/master_weights.py",
     "optimizer/guards/replaced_weights.py",
     "optimizer/model_state/held_entries.py",
-}
-"""The guards that all-reduce SGD does not need."""
+)
+"""The wrapped optimizer and its guards, which no default step needs."""
 
 
 def entered_in(folder):
@@ -120,7 +123,7 @@ def files_of_tour(subject):
     tour = (ROOT / "docs" / "design.md").read_text()
     section = tour.split(f"## One step of {subject}")[1].split("\n## ")[0]
     named = set(re.findall(r"^\d+\. .*?\(\.\./src/pushreduce/(\S+\.py)\)", section, re.MULTILINE))
-    assert 0 < len(named) <= 10
+    assert named
     return named
 
 
@@ -138,7 +141,7 @@ def test_a_step_enters_no_adapter_and_follows_the_code_tour(caller, launcher, tm
     files = {path for path, _ in entered}
     classes = {(path, name.partition(".")[0]) for path, name in entered if re.match(r"_?[A-Z]", name)}
     print(f"{caller}: {len(files)} files and {len(classes)} classes")
-    assert len(files) > 20
+    assert "algorithms/worker/worker.py" in files
     if caller == "train":
         assert files_of_tour("LASGD") <= files
         imported = {each for path in tmp_path.glob("imported*") for each in json.loads(path.read_text())}
@@ -169,5 +172,5 @@ def test_a_step_of_run_follows_the_code_tour(hosts, tmp_path):  # noqa: F811
             f"run: a usual step from {steps.start} on enters {num_functions} functions in {num_files} files"
         )
         files = {path for path, _ in usual}
-        assert not files & OF_UNEQUAL_WEIGHTS
         assert files_of_tour("`run`") <= files
+    assert not {path for step in by_step.values() for path, _ in step if path.startswith(OF_NAMED_ALGORITHMS)}

@@ -142,7 +142,7 @@ def test_a_prepared_loop_gives_one_machines_model(hosts):
 @pytest.mark.cold
 def test_a_loop_without_the_lines_ends_at_its_first_step(hosts):
     for output in finish(hosts.start_both(str(SCRIPTS / "loop.py")), 2):
-        assert output.count("optimizer.prepare(loader, scheduler)") == 1
+        assert output.count("pushreduce.DividedStep(model, optimizer)") == 1
     assert not list(hosts.disk(0).iterdir())
 
 

@@ -58,6 +58,21 @@ def test_a_slow_link_gives_nearly_one_machines_model(options, line, hosts, monke
     assert first.dist(expected) < 0.15 * untrained.dist(expected)
 
 
+@pytest.mark.slow_except("transformers")
+@pytest.mark.parametrize("library", ["transformers", "lightning"])
+def test_a_trainer_hands_over_to_its_fastest_host_and_keeps_that_choice_after_resuming(library, hosts):  # noqa: F811
+    script = [str(SCRIPTS / "handing_over.py"), library]
+    first, second = finish(hosts.start_both(*script))
+    before, after = first.split("the loaded state keeps its choice")
+    assert "from step 5 on" in before
+    assert "which therefore computes every batch alone" in " ".join(after.replace("pushreduce:", "").split())
+    assert "cannot be restored" not in first
+    # Every rank computes an epoch's first pass and the checks, but those do not come in step 11 or 7.
+    assert ("rows in step 7" in first, "rows in step 11" in first) == (False, False)
+    assert (second.count("rows in step 7"), second.count("rows in step 11")) == (2, 4)
+    hosts.assert_as_alone(script, "result.pt")
+
+
 def test_the_agent_does_not_delay_the_script_by_importing_torch(tmp_path):
     code = "import sys, pushreduce.cli.main, pushreduce.run.agent.agent; assert 'torch' not in sys.modules"
     done = run_command([sys.executable, "-c", code], cwd=tmp_path, timeout_seconds=SECONDS)

@@ -20,6 +20,8 @@ LINES = {
     "own_order": ["the first host sends its own"],
     "skipped_batches": [],
     "scaled_loss": [f"{IDLE}, .* a single row", "an overflow in float16"],
+    "weights_outside_the_optimizer": [],
+    "step_size_by_loss": [],
     "manual_optimization": [f"{IDLE}, because with manual optimization"],
     "rate_set_in_step": [],
     "stream": [],

@@ -20,8 +20,11 @@ from transformers.trainer_pt_utils import LengthGroupedSampler
 
 import pushreduce
 from pushreduce.algorithms.auto.candidates import ALL_REDUCE, streaming
+from pushreduce.gradients.micro_batches import DividedMicroBatches
+from pushreduce.gradients.named_algorithm import combiner_of, synchroniser_for
 from pushreduce.integrations.accelerate import distributed_optimizer_in
-from pushreduce.integrations.transformers import _dividing_optimizer, distribute
+from pushreduce.integrations.transformers import distribute
+from pushreduce.optimizer.process import own_communicator
 
 multiprocessing.set_start_method(
     "fork", force=True
@@ -146,7 +149,10 @@ def without_a_part():
         trainer, _ = train(
             model := Model((0.0, 0.4)), keywords=keywords, num_train_epochs=4, gradient_accumulation_steps=2
         )
-        assert distributed_optimizer_in(trainer.optimizer).name == candidate.algorithm
+        wrapper = distributed_optimizer_in(trainer.optimizer)
+        assert (wrapper and wrapper.name) == (
+            None if candidate.algorithm == "allreduce" else candidate.algorithm
+        )
         fast, slow = pushreduce.allgather_object(len(model.micro_batches))
         assert fast + slow == 4 * 51
         assert slow < 26, "it has had a part of most of the 52 steps"
@@ -154,26 +160,25 @@ def without_a_part():
 
 
 def skipped_steps():
-    """A `GradScaler` skips the step after an overflow, and one rank may stop a step before the other."""
+    """A `GradScaler` skips the step after an overflow. With a named algorithm, one rank may stop a step earlier."""
     model, expected = Model((0.0, 0.3)), Model()
     plain, alone = (torch.optim.SGD(each.parameters(), 0.5) for each in (model, expected))
-    optimizer = _dividing_optimizer(plain, model, 2, "auto")
+    mean = synchroniser_for(model, plain, own_communicator(), "auto", {})
+    divider = DividedMicroBatches(combiner_of(mean), 2)
     for step, rows in enumerate(torch.arange(32).view(8, 2, 2)):
-        optimizer.batches.divider.accumulate(
-            2, lambda index, rows=rows: model(rows[index])["loss"].backward()
-        )
+        divider.accumulate(2, lambda index, rows=rows: model(rows[index])["loss"].backward())
         expected(rows.flatten())["loss"].backward()
-        for each, its_model in ((optimizer, model), (alone, expected)):
+        for each, its_model in ((plain, model), (alone, expected)):
             nn.utils.clip_grad_norm_(its_model.parameters(), 0.1)
             if step != 2:
                 each.step()
             each.zero_grad()
     torch.testing.assert_close(model.state_dict(), expected.state_dict(), rtol=0, atol=1e-9)
-    optimizer.finish()
-    optimizer.close()
-    optimizer = _dividing_optimizer(plain, model, 2, "auto")
+    mean.close()
+    optimizer = synchroniser_for(model, plain, own_communicator(), "forecast", {})
+    divider = DividedMicroBatches(combiner_of(optimizer), 2)
     if RANK == 0:
-        optimizer.batches.divider.accumulate(2, lambda _: model(torch.arange(2))["loss"].backward())
+        divider.accumulate(2, lambda _: model(torch.arange(2))["loss"].backward())
         optimizer.step()
     optimizer.finish()
     optimizer.close()
@@ -199,11 +204,11 @@ def resumed_from_own_pace():
 
     keywords = {"algorithm": "auto", "pace": "own"}
 
-    def undivided(optimizer, model, _, algorithm, **settings):
+    def undivided(model, optimizer, _, algorithm, settings):
         return pushreduce.DistributedOptimizer(optimizer, model, algorithm, **settings)
 
     with mock.patch.multiple(
-        "pushreduce.integrations.transformers", DividedTrainer=mock.MagicMock(), _dividing_optimizer=undivided
+        "pushreduce.integrations.transformers", DividedTrainer=mock.MagicMock(), synchroniser_for=undivided
     ):
         train(Model(), keywords=keywords, save_strategy="steps", save_steps=42, num_train_epochs=12)
     with warnings.catch_warnings():

@@ -156,6 +156,32 @@ def scaled_loss():
 
 
 @job
+def weights_outside_the_optimizer():
+    """Lightning never clears the gradient of the first layer, so that adds up."""
+
+    class Module(Plain):
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.net[2].parameters(), 0.05)
+
+    return {**fit(module := Module()), "uncleared": module.net[0].weight.grad}
+
+
+@job
+def step_size_by_loss():
+    class Polyak(torch.optim.Optimizer):
+        def step(self, closure=None):
+            loss = closure()
+            for parameter in self.param_groups[0]["params"]:
+                parameter.data.sub_(0.1 * loss * parameter.grad)
+
+    class Module(Plain):
+        def configure_optimizers(self):
+            return Polyak(self.parameters(), {})
+
+    return fit(Module(), log_every_n_steps=50)
+
+
+@job
 def manual_optimization():
     class Module(Plain):
         def training_step(self, batch, batch_idx):

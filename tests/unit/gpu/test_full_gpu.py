@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import pytest
 import torch
+from divided_training import DividedTraining
 from fake_device import CUDA, run_on_fake_gpus
 from slow_cases import slow
 from torch import nn
@@ -119,10 +120,8 @@ def train(algorithm, kind, num_weights, filled, sizes=EVEN, float32_seconds=SLOW
         plain = torch.optim.AdamW(model.parameters(), fused=True)
         optimizer = None
         if kind == "divided":
-            optimizer = DistributedOptimizer(
-                plain, model, algorithm, communicator=communicator, divide_batches=True
-            )
-            source = optimizer.batches.divide_micro_batches(4)
+            training = DividedTraining(model, plain, communicator, 4, algorithm)
+            optimizer, source = training.optimizer, training.divider
             source.communicates = False
         choices = []
         for size in sizes:
@@ -137,10 +136,12 @@ def train(algorithm, kind, num_weights, filled, sizes=EVEN, float32_seconds=SLOW
             else:
                 run(0)
                 optimizer = optimizer or DdpOptimizer(plain, model, algorithm, communicator=communicator)
-            choices.append(optimizer._automatic.chosen[:2])
+            if optimizer is plain:
+                assert training.synchroniser.bit_chooser is not None
+            choices.append(pair_of(SYNCHRONOUS) if optimizer is plain else optimizer._automatic.chosen[:2])
             optimizer.step()
             optimizer.zero_grad()
-        optimizer.finish()
+        (training if kind == "divided" else optimizer).finish()
         return Outcome(choices, gpu.peak_bytes / capacity)
 
     first, second = run_on_fake_gpus(two_hosts(float32_seconds), body, copy_seconds=0.0)

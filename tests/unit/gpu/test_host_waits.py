@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
+from divided_training import DividedTraining
 from fake_device import CUDA, is_on_gpu, run_on_fake_gpus
-from gpu_training import new_model, train, weights_of
+from gpu_training import STEP_SECONDS, new_model, train, weights_of
 from slow_cases import slow
 from small_loop import SETTINGS, build
 from torch import nn
@@ -207,6 +210,51 @@ def test_a_buffer_that_changes_in_every_step_does_not_make_the_host_wait_for_the
         assert table == [10.0] * 3
         assert_waits_at_most(0, waits)
         assert queued_seconds[NUM_START_UP_STEPS:] == pytest.approx([0.05] * 5, abs=0.005)
+
+
+def run_divided(communicator, gpu, name, options, *, changes_buffer=False):
+    """Returns the weights, the buffers and the waits of a trainer's divided steps."""
+    model, plain = new_model(gpu)
+    training = DividedTraining(model, plain, communicator, 2, name, **options)
+    batches = torch.randn(9, 2, 8, 16, generator=torch.Generator().manual_seed(0))
+    for micro_batches in batches.to(CUDA if gpu else "cpu"):
+        with gpu.step() if gpu else nullcontext():
+            training.hand_over_if_due()
+            with training.divider.accumulating([1, 1], [1, 1], 1.0) as own_rows:
+                (gpu.compute if gpu else communicator.clock.sleep)(STEP_SECONDS)
+                if changes_buffer:
+                    model.table.add_(1.0 + communicator.rank)
+                (index,) = own_rows
+                with training.divider.last_pass(1.0):
+                    model(micro_batches[index]).square().mean().backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+            training.update()
+    training.end()
+    buffers = [buffer.cpu() for buffer in model.buffers()]
+    return weights_of(model), buffers, gpu.waits if gpu else []
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "changes_buffer"),
+    [
+        ("auto", {}, False),
+        ("allreduce", {}, True),
+        ("allreduce", {"compression": "4bit:factored"}, False),
+        slow("allreduce", {"compression": "bfloat16"}, False),
+    ],
+    ids=str,
+)
+def test_the_default_step_does_not_wait_and_gives_the_cpus_result(name, options, changes_buffer) -> None:
+    run = partial(run_divided, name=name, options=options, changes_buffer=changes_buffer)
+    on_gpus = run_on_fake_gpus(SimulatedCluster(2), run, is_default=True)
+    expected, _ = SimulatedCluster(2).run(partial(run, gpu=None))
+    for weights, buffers, waits in on_gpus:
+        # As under DDP's hook, "auto" reads the GPU's times once in a lap of several steps.
+        num_laps = sum(each.pop("compression/round_timer.py:take", 0) for each in waits[NUM_START_UP_STEPS:])
+        assert num_laps <= (name == "auto")
+        assert_waits_at_most(0, waits)
+        torch.testing.assert_close((weights, buffers), on_gpus[0][:2], rtol=0, atol=0)
+        torch.testing.assert_close((weights, buffers), expected[:2], rtol=0, atol=1e-5)
 
 
 @pytest.mark.slow

@@ -2,10 +2,10 @@
 
 import pytest
 import torch
+from divided_training import DividedTraining
 from fake_device import CUDA, run_on_fake_gpus
 from torch import nn
 
-from pushreduce import DistributedOptimizer
 from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 
@@ -24,10 +24,8 @@ def test_a_gpu_that_has_idled_is_not_taken_for_a_fast_one(monkeypatch, num_ranks
     def body(communicator, gpu):
         model = nn.Linear(32, 32, bias=False).to(CUDA)
         plain = torch.optim.SGD(model.parameters(), lr=0.1)
-        optimizer = DistributedOptimizer(
-            plain, model, "forecast", communicator=communicator, divide_batches=True
-        )
-        source = optimizer.batches.divide_micro_batches(count)
+        training = DividedTraining(model, plain, communicator, count, "forecast")
+        source = training.divider
 
         def run(_):
             gpu.compute(SECONDS)
@@ -36,9 +34,8 @@ def test_a_gpu_that_has_idled_is_not_taken_for_a_fast_one(monkeypatch, num_ranks
         for _ in range(5):
             source.accumulate(count, run)
             gpu.synchronize()
-            optimizer.step()
-            optimizer.zero_grad()
-        optimizer.finish()
+            training.update()
+        training.finish()
 
     monkeypatch.setattr(Chooser, "choose", note_times)
     cluster = SimulatedCluster(num_ranks, ranks_per_host=1, average_seconds=lambda *_: 1.0)

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from divided_training import DividedTraining
 from fake_device import CUDA, is_on_gpu, paged_like, run_on_fake_gpus
 from torch import nn
 
@@ -26,10 +27,8 @@ def test_a_job_that_fills_its_gpu_under_autocast_is_split_and_exact(fullness, ca
     def body(communicator, gpu):
         model = nn.Linear(4, 1).to(CUDA)
         plain = torch.optim.SGD(model.parameters(), 0.1)
-        optimizer = DistributedOptimizer(
-            plain, model, "allreduce", communicator=communicator, divide_batches=True
-        )
-        step = DividedPasses(optimizer.batches.divide_micro_batches(1), [])
+        training = DividedTraining(model, plain, communicator, 1)
+        step = DividedPasses(training.divider, [])
         step.policy = SplitPolicy(step.divider, Layout(), None, [], "accumulation")
         batch = torch.arange(32.0).view(8, 4) / 32
 
@@ -52,10 +51,8 @@ def test_a_job_that_fills_its_gpu_under_autocast_is_split_and_exact(fullness, ca
                 for row_slice in row_slices:
                     run(row_slice.inputs())
                     num_rows.append(len(row_slice.inputs()))
-            optimizer.step()
-            optimizer.zero_grad()
-        optimizer.finish()
-        optimizer.close()
+            training.update()
+        training.end()
         return num_rows[-1]
 
     assert all(0 < num_rows < 8 for num_rows in run_on_fake_gpus(SimulatedCluster(2), body))
@@ -111,16 +108,14 @@ def test_ranks_that_work_alone_clip_their_gradients_on_the_gpu():
     def body(communicator, gpu):
         model = nn.Linear(4, 1).to(CUDA)
         plain = torch.optim.SGD(model.parameters(), 0.1)
-        optimizer = DistributedOptimizer(
-            plain, model, "allreduce", communicator=communicator, divide_batches=True
-        )
-        divider = optimizer.batches.divide_micro_batches(1)
+        training = DividedTraining(model, plain, communicator, 1)
+        divider = training.divider
         divider.repeat_everywhere()
         divider.accumulate(1, lambda _: model(torch.ones(4, device=CUDA)).sum().backward(), factor=2)
         nn.utils.clip_grad_norm_(model.parameters(), 0.5)
         norm = nn.utils.get_total_norm([parameter.grad for parameter in model.parameters()]).item()
-        optimizer.step()
-        optimizer.close()
+        training.update()
+        training.end()
         return norm
 
     assert run_on_fake_gpus(SimulatedCluster(2), body) == pytest.approx([0.5, 0.5], rel=1e-4)

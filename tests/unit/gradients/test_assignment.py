@@ -4,9 +4,9 @@ import random
 
 import pytest
 import torch
+from divided_training import DividedTraining
 from torch import nn
 
-from pushreduce import DistributedOptimizer
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.gradients.passes import DividedPasses
 from pushreduce.gradients.splitting.assignment import Assignment
@@ -58,10 +58,8 @@ def train(num_ranks, lengths_of, num_steps, repeats=False):
         model = nn.Linear(1, 1, bias=False, dtype=torch.float64)
         nn.init.zeros_(model.weight)
         plain = torch.optim.SGD(model.parameters(), lr=1.0)
-        optimizer = DistributedOptimizer(
-            plain, model, "allreduce", communicator=communicator, divide_batches=True
-        )
-        divider = optimizer.batches.divide_micro_batches(8)
+        training = DividedTraining(model, plain, communicator, 8)
+        divider = training.divider
         if repeats:
             divider.repeat_everywhere()
         divided = DividedPasses(divider, [])
@@ -90,12 +88,10 @@ def train(num_ranks, lengths_of, num_steps, repeats=False):
             compute(batches, step)
             if of_rank_0 := divided.take_back(batches):
                 compute(of_rank_0, step)
-            optimizer.step()
-            optimizer.zero_grad()
+            training.update()
         logged_sum = sum(values["sums"].sum() for values in divided.logged.merge().values())
         assert logged_sum == pytest.approx(-model.weight.item())
-        optimizer.finish()
-        optimizer.close()
+        training.end()
         return model.weight.item(), tokens, divider.shares.own_speed.seconds_for(divider.batch_size)
 
     return zip(*SimulatedCluster(num_ranks).run(body), strict=True)

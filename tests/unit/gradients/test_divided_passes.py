@@ -4,11 +4,11 @@ from contextlib import nullcontext
 
 import pytest
 import torch
+from divided_training import DividedTraining
 from torch import nn
 
-from pushreduce import DistributedOptimizer
-from pushreduce.algorithms.allreduce import algorithm as algorithm_module
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.gradients import mean_gradient
 from pushreduce.gradients.passes import DividedPasses
 from pushreduce.gradients.splitting import equivalence_check
 from pushreduce.gradients.splitting.policy import SplitPolicy
@@ -42,10 +42,8 @@ def test_weights_that_were_just_unfrozen_get_their_whole_gradient(first_step, is
     def body(communicator):
         model = new_model()
         plain = torch.optim.SGD(model.parameters(), 0.1)
-        optimizer = DistributedOptimizer(
-            plain, model, "allreduce", communicator=communicator, divide_batches=True
-        )
-        step = DividedPasses(optimizer.batches.divide_micro_batches(1), [])
+        training = DividedTraining(model, plain, communicator, 1)
+        step = DividedPasses(training.divider, [])
         step.policy = SplitPolicy(step.divider, Layout(), None, [], "accumulation")
         for number in range(1, 8):
             if not is_in_pass:
@@ -62,10 +60,8 @@ def test_weights_that_were_just_unfrozen_get_their_whole_gradient(first_step, is
                     assert len(row_slice.rows) == 3 or number != first_step
                     with step.computing(row_slice):
                         run(model, row_slice.inputs(), number)
-            optimizer.step()
-            optimizer.zero_grad()
-        optimizer.finish()
-        optimizer.close()
+            training.update()
+        training.end()
         return model.state_dict()
 
     alone = new_model()
@@ -81,10 +77,8 @@ def test_weights_that_were_just_unfrozen_get_their_whole_gradient(first_step, is
 def train_divided(communicator, model, micro_batches_by_step, run, known=None):
     """Trains as an unchanged trainer does, and returns the number of rows in each of this rank's passes."""
     plain = torch.optim.SGD(model.parameters(), 0.1)
-    optimizer = DistributedOptimizer(
-        plain, model, "allreduce", communicator=communicator, divide_batches=True
-    )
-    step = DividedPasses(optimizer.batches.divide_micro_batches(len(micro_batches_by_step[-1])), [])
+    training = DividedTraining(model, plain, communicator, len(micro_batches_by_step[-1]))
+    step = DividedPasses(training.divider, [])
     step.policy = SplitPolicy(step.divider, Layout(), known, [], "accumulation")
     sizes = []
     for number, micro_batches in enumerate(micro_batches_by_step, 1):
@@ -100,10 +94,8 @@ def train_divided(communicator, model, micro_batches_by_step, run, known=None):
                 sizes.append(len(row_slice.inputs()))
                 with step.computing(row_slice):
                     run(row_slice.inputs(), step)
-        optimizer.step()
-        optimizer.zero_grad()
-    optimizer.finish()
-    optimizer.close()
+        training.update()
+    training.end()
     return sizes
 
 
@@ -139,7 +131,7 @@ def test_a_loss_with_a_collective_call_is_still_split():
         model = new_model()
 
         def run(rows, step):
-            step.divider.worker.coordinator.barrier("a logged mean")
+            step.divider.coordinator.barrier("a logged mean")
             model(rows).square().mean().backward()
 
         return train_divided(communicator, model, [[BATCH]] * 3, run)
@@ -202,20 +194,17 @@ def test_a_pass_that_all_ranks_have_run_counts_once_although_one_is_then_idle(al
     def body(communicator):
         model = new_model()
         plain = torch.optim.SGD(model.parameters(), 0.1)
-        optimizer = DistributedOptimizer(
-            plain, model, algorithm, communicator=communicator, divide_batches=True
-        )
-        step = DividedPasses(optimizer.batches.divide_micro_batches(2), [])
-        with optimizer.no_sync():
+        training = DividedTraining(model, plain, communicator, 2, algorithm)
+        step = DividedPasses(training.divider, [])
+        with step.divider.combiner.accumulating():
             model(BATCH[:3]).sum().backward()
         with step.accumulating([BATCH[3:]], 1) as row_slices:
             model.weight.grad *= step.divider.own_share
             for row_slice in row_slices:
                 model(row_slice.inputs()).sum().backward()
         weighted_gradient = step.divider.own_share * model.weight.grad
-        optimizer.step()
-        optimizer.finish()
-        optimizer.close()
+        training.update()
+        training.end()
         return weighted_gradient
 
     torch.testing.assert_close(sum(SimulatedCluster(2).run(body)), BATCH.sum(0, keepdim=True))
@@ -245,12 +234,10 @@ def train_in_slices(communicator, micro_batches, *, edit=lambda _: None, **hooks
     """Returns each step's gradient before the update, and for each pass whether it has sent a bucket before its end."""
     model = layers()
     plain = torch.optim.SGD(model.parameters(), 0.1)
-    optimizer = DistributedOptimizer(
-        plain, model, "allreduce", communicator=communicator, divide_batches=True
-    )
-    step = DividedPasses(optimizer.batches.divide_micro_batches(len(micro_batches)), [])
+    training = DividedTraining(model, plain, communicator, len(micro_batches))
+    step = DividedPasses(training.divider, [])
     step.policy = SplitPolicy(step.divider, Layout(), Split(Layout(), MEAN_OVER_ROWS, {}), [], "accumulation")
-    stats = optimizer.algorithm.stats
+    stats = training.synchroniser.stats
     gradients, have_sent = [], []
     for number in (1, 2):
         step.policy.review(micro_batches, None, global_step=number, begins_epoch=False, is_last=False)
@@ -263,10 +250,8 @@ def train_in_slices(communicator, micro_batches, *, edit=lambda _: None, **hooks
                     model[1:](hidden).square().mean().backward()
                     edit(model)
         gradients.append([parameter.grad.clone() for parameter in model.parameters()])
-        optimizer.step()
-        optimizer.zero_grad()
-    optimizer.finish()
-    optimizer.close()
+        training.update()
+    training.end()
     return gradients, have_sent
 
 
@@ -313,15 +298,15 @@ def test_an_edit_after_the_last_backward_pass_reaches_the_other_ranks(is_announc
         )
 
 
-@pytest.mark.parametrize(("may_edit", "num_rounds"), [(False, 1), (True, 2)])
-def test_a_step_waits_for_no_votes_unless_the_script_may_edit_the_mean(may_edit, num_rounds, monkeypatch):
-    votes = []
-    create = algorithm_module.ControlMessages
+@pytest.mark.parametrize("may_edit", [False, True])
+def test_a_step_waits_for_one_exchange_of_reports_even_if_the_script_may_edit_the_mean(may_edit, monkeypatch):
+    reports = []
+    create = mean_gradient.ReportExchange
     monkeypatch.setattr(
-        algorithm_module, "ControlMessages", lambda *given: votes.append(given[3]) or create(*given)
+        mean_gradient, "ReportExchange", lambda *given: reports.append(given[2]) or create(*given)
     )
     SimulatedCluster(2).run(
         lambda ranks: train_in_slices(ranks, [BATCH.double()], may_edit_before_update=may_edit)
     )
     num_ranks = num_steps = 2
-    assert sum(vote.averages + vote.steps for vote in votes) == num_ranks * num_steps * num_rounds
+    assert len(reports) == num_ranks * num_steps

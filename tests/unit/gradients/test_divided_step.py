@@ -10,7 +10,7 @@ from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.checkpoint import checkpoint
 
 from pushreduce import DistributedOptimizer, DividedStep
-from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.interface.errors import CoordinationError, UsageError
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.gradients.splitting import equivalence_check
 
@@ -325,6 +325,90 @@ def test_batchnorm_keeps_micro_batches_whole_and_its_statistics_equal():
     assert first.model[1].running_mean.any()
     for other in others:
         torch.testing.assert_close(other.model.state_dict(), first.model.state_dict(), rtol=0, atol=0)
+
+
+def test_the_count_of_batchnorm_stays_exact_beside_statistics_in_16_bits():
+    def habit(loop, number):
+        batches = [batch_of(100 * part + number) for part in range(2)]
+        loop.accumulate([(inputs.bfloat16(), labels) for inputs, labels in batches])
+        loop.update()
+
+    def build(seed):
+        model = new_model(seed, lambda: nn.BatchNorm1d(8)).bfloat16()
+        model[1].num_batches_tracked.fill_(1001)
+        return model
+
+    for loop in together(habit, build, num_ranks=2):
+        assert loop.model[1].num_batches_tracked == 1001 + NUM_STEPS
+
+
+def test_a_buffer_that_changes_in_a_step_that_is_sent_twice_becomes_that_of_rank_0():
+    def build(seed):
+        model = new_model(seed)
+        model.register_buffer("codebook", torch.zeros(2))
+        return model
+
+    def habit(loop, number):
+        if number == 7:
+            loop.model.codebook.add_(1 + loop.rank)
+        (shares_checkpointed_layer if number == 7 else plain)(loop, number)
+
+    assert [loop.model.codebook.tolist() for loop in together(habit, build, num_ranks=2)] == [[1, 1]] * 2
+
+
+def test_sparse_adam_gets_sparse_gradients():
+    def train(ranks):
+        model = nn.Embedding.from_pretrained(torch.arange(40.0).view(20, 2).sin(), freeze=False, sparse=True)
+        optimizer = torch.optim.SparseAdam(model.parameters(), 0.1)
+        step = (
+            DividedStep(model, optimizer, compression="none", communicator=ranks)
+            if ranks
+            else PlainBackward()
+        )
+        for number in range(3):
+            step.accumulate([torch.arange(6) + 4 * number], lambda rows: model(rows).square().mean())
+            optimizer.step()
+            optimizer.zero_grad()
+        if ranks:
+            step._synchroniser.close()
+        return model.weight.detach()
+
+    with pytest.warns(UserWarning, match="averaged as dense"):
+        torch.testing.assert_close(SimulatedCluster(2).run(train), [train(None)] * 2)
+
+
+def test_a_later_group_with_weights_outside_the_model_is_refused():
+    def habit(loop, number):
+        scale = vars(loop).setdefault("scale", nn.Parameter(torch.ones(())))
+        if number == 3:
+            loop.optimizer.add_param_group({"params": [scale]})
+        loop.backward(batch_of(number), lambda model, rows: scale * mean_loss(model, rows))
+        loop.update()
+
+    with pytest.raises(UsageError, match="outside the model"):
+        together(habit, num_ranks=2)
+
+
+def test_a_rank_that_ends_early_gets_a_remedy():
+    def habit(loop, number):
+        if loop.rank == 0 or number < 21:
+            plain(loop, number)
+
+    with pytest.raises(CoordinationError, match="on all ranks at once"):
+        together(habit, num_ranks=2)
+
+
+def test_one_rank_may_save_inside_a_trainers_evaluation():
+    def body(ranks):
+        model = new_model()
+        mean = DividedStep(model, new_optimizer(model), communicator=ranks)._synchroniser
+        with mean.consensus(), mean.consensus() if ranks.rank == 0 else nullcontext():
+            num_calls = mean.coordinator.num_calls
+        mean.close()
+        return num_calls
+
+    first, second = SimulatedCluster(2).run(body)
+    assert first == second
 
 
 def test_rounded_gradients_keep_the_ranks_equal_and_near_one_machine():

@@ -1,5 +1,7 @@
 """Ranks that draw different samples get those of rank 0, and ranks that only augment them differently send nothing."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from tokenizers import Encoding
@@ -20,7 +22,9 @@ def used_by_rank(batch_of, num_draws=1):
 
     def body(ranks):
         lines = []
-        batches = SameBatches(coordinator_of(ranks), lines.append, lines.append)
+        batches = SameBatches(
+            coordinator_of(ranks), SimpleNamespace(say=lines.append, note_difference=lines.append)
+        )
         for draw in range(num_draws):
             (used,) = batches.of_rank_0([batch_of(ranks.rank, draw)], is_due=draw % 20 == 0)
         batches.close()

@@ -5,6 +5,7 @@ from copy import deepcopy
 
 import pytest
 import torch
+from divided_training import DividedTraining
 from prepared_job import BATCH_SIZE, INPUTS, NUM_WEIGHTS, WIDTH, Job
 from slow_cases import slow
 from torch import nn
@@ -76,8 +77,7 @@ def train_divided(bits, row_seconds, num_steps, optimizer_class=torch.optim.Adam
         torch.manual_seed(0)
         model = nn.Linear(16, 2 * WIDTH, bias=False)
         plain = optimizer_class(model.parameters())
-        optimizer = DistributedOptimizer(plain, model, "auto", communicator=ranks, divide_batches=True)
-        source = optimizer.batches.divide_micro_batches(16)
+        training = DividedTraining(model, plain, ranks, 16, "auto")
         own = []
 
         def run(index):
@@ -87,11 +87,11 @@ def train_divided(bits, row_seconds, num_steps, optimizer_class=torch.optim.Adam
 
         for link["step"] in range(num_steps):
             own.clear()
-            optimizer.zero_grad()
-            source.accumulate(16, run)
-            optimizer.step()
-        optimizer.finish()
-        return optimizer.name, len(own), model.weight.detach()
+            training.hand_over_if_due()
+            training.divider.accumulate(16, run)
+            training.update()
+        training.finish()
+        return training.name, len(own), model.weight.detach()
 
     cluster = SimulatedCluster(2, average_seconds=lambda size, _: 8 * size / NUM_WEIGHTS / bits(link["step"]))
     return zip(*cluster.run(body), strict=True)
@@ -100,6 +100,7 @@ def train_divided(bits, row_seconds, num_steps, optimizer_class=torch.optim.Adam
 @pytest.mark.parametrize(
     ("row_seconds", "parts"), [((0.1, 0.2), (16, 0)), slow((0.2, 0.1), (0, 16))], ids=["first", "second"]
 )
+@pytest.mark.filterwarnings("error:.*cannot be restored")
 def test_the_fastest_host_trains_alone_if_the_hosts_together_are_slower(row_seconds, parts, capsys):
     names, counts, weights = train_divided(lambda _: 1, row_seconds, num_steps=30)
     assert (names, counts) == (("localsgd",) * 2, parts)

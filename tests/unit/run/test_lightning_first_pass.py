@@ -1,5 +1,6 @@
 """Every rank runs the first micro-batch of each epoch of a Lightning fit with accumulation."""
 
+from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
@@ -32,15 +33,18 @@ def test_only_the_first_micro_batch_of_each_epoch_is_not_held(monkeypatch):
     assert computed == [0, 0]
 
 
+@pytest.mark.parametrize("is_wrapped", [False, True])
 @pytest.mark.parametrize("has_hook", [False, True])
-def test_a_step_pre_hook_is_named_because_it_now_follows_the_passes(has_hook, monkeypatch):
-    division = MagicMock()
-    division.optimizer.wrapped = torch.optim.SGD([torch.ones(1, requires_grad=True)], 0.1)
+def test_a_step_pre_hook_is_named_if_it_follows_the_passes(has_hook, is_wrapped, monkeypatch):
+    plain = torch.optim.SGD([torch.ones(1, requires_grad=True)], 0.1)
     if has_hook:
-        division.optimizer.wrapped.register_step_pre_hook(lambda *_: None)
+        plain.register_step_pre_hook(lambda *_: None)
+    division = MagicMock()
+    division.synchroniser = SimpleNamespace(wrapped=plain) if is_wrapped else SimpleNamespace(optimizer=plain)
     trainer = MagicMock()
     trainer.precision_plugin.scaler = None
     steps = DividedSteps(MagicMock(), trainer)
     monkeypatch.setattr(steps, "_current_division", lambda: division)
     steps._optimizer_step(MagicMock(), division.optimizer, MagicMock())
-    assert division.divider.note_difference.called == has_hook
+    # A plain optimizer runs the passes in its closure, after its hooks, as on one machine.
+    assert division.divider.notices.note_difference.called == (has_hook and is_wrapped)

@@ -13,6 +13,7 @@ from statistics import fmean
 
 import pytest
 import torch
+from divided_training import DividedTraining
 from fake_device import CUDA, run_on_fake_gpus
 from gpu_training import new_model
 from hypothesis import given
@@ -29,7 +30,6 @@ from pushreduce.algorithms.base.shares import Shares, Speed, divide, seconds_of_
 from pushreduce.communication.interface.agreement import AgreedError
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.optimizer.optimizer import DistributedOptimizer
 from pushreduce.research.simulation.simulated_run import train_simulated
 from pushreduce.research.training.compute.emulated_compute import EmulatedCompute
 from pushreduce.research.training.reporting.metrics import read_records
@@ -348,8 +348,8 @@ def test_a_loader_that_draws_far_ahead_does_not_multiply_the_retries():
 def test_a_trainers_gpus_are_timed_also_after_a_pass_that_has_failed():
     def body(communicator, gpu):
         model, plain = new_model(gpu)
-        optimizer = DistributedOptimizer(plain, model, "auto", divide_batches=True, communicator=communicator)
-        source, parts = optimizer.batches.divide_micro_batches(8), []
+        training = DividedTraining(model, plain, communicator, 8, "auto")
+        source, parts = training.divider, []
 
         def run_micro_batch(index):
             gpu.compute((0.1, 0.3)[communicator.rank])
@@ -360,11 +360,10 @@ def test_a_trainers_gpus_are_timed_also_after_a_pass_that_has_failed():
             source.accumulate(8, run_micro_batch)
         for _ in range(14):
             parts.append(0)
-            optimizer.zero_grad()
+            plain.zero_grad()
             source.accumulate(8, run_micro_batch)
-            optimizer.step()
-        optimizer.finish()
-        optimizer.close()
+            plain.step()
+        training.end()
         return parts[-1]
 
     assert run_on_fake_gpus(SimulatedCluster(2), body, copy_seconds=0.0) == [6, 2]

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 import torch
+from divided_training import DividedTraining
 from slow_cases import slow
 from torch import nn
 
@@ -13,7 +14,7 @@ import pushreduce
 from pushreduce.algorithms.worker.coordinator import coordinator_of
 from pushreduce.algorithms.worker.stopwatch import Stopwatch
 from pushreduce.communication.simulated.communicator import SimulatedCluster
-from pushreduce.optimizer.batches import micro_batches
+from pushreduce.gradients import micro_batches
 from pushreduce.optimizer.speed import report
 from pushreduce.optimizer.speed.report import report_of
 from pushreduce.optimizer.speed.wording import time_text
@@ -85,18 +86,17 @@ class Job:
         sleep(self.start_seconds)
         torch.manual_seed(0)
         model = nn.Linear(16, NUM_WEIGHTS // 16, bias=False)
-        optimizer = pushreduce.DistributedOptimizer(
-            torch.optim.AdamW(model.parameters()),
-            model,
-            self.algorithm,
-            communicator=ranks,
-            divide_batches=not self.has_own_batches,
-        )
-        if not self.has_own_batches:
-            divider = optimizer.batches.divide_micro_batches(self.num_micro_batches)
-            divider.count_rows(self.num_micro_batches * self.rows)
-            divider.expect_steps(self.num_earlier_steps + self.num_steps, self.num_earlier_steps)
+        plain = torch.optim.AdamW(model.parameters())
+        if self.has_own_batches:
+            optimizer = pushreduce.DistributedOptimizer(plain, model, self.algorithm, communicator=ranks)
+        else:
+            training = DividedTraining(model, plain, ranks, self.num_micro_batches, self.algorithm)
         for step in range(self.num_steps):
+            if not self.has_own_batches:
+                if training.hand_over_if_due() or step == 0:
+                    training.divider.count_rows(self.num_micro_batches * self.rows)
+                optimizer, divider = training.optimizer, training.divider
+                divider.expect_steps(self.num_earlier_steps + self.num_steps, self.num_earlier_steps + step)
             sizes = self.sizes(step + ranks.rank * self.num_steps if self.has_own_batches else step)
 
             def run_pass(index, rows, sizes=sizes):
@@ -118,9 +118,11 @@ class Job:
             optimizer.step()
             if (step + 1) % self.steps_per_evaluation == 0 and ranks.rank == 0:
                 sleep(self.evaluation_seconds)
-            if ranks.rank == 0:
+            if ranks.rank == 0 and optimizer is plain:
+                self.settings.append(("allreduce", ""))
+            elif ranks.rank == 0:
                 self.settings.append((optimizer.name, repr(optimizer.algorithm.settings)))
-        optimizer.finish()
+        (optimizer if self.has_own_batches else training).finish()
         report_of(coordinator_of(ranks)).conclude()
         return ranks.clock.now()
 
@@ -220,7 +222,7 @@ def test_the_fastest_host_takes_over_if_parts_take_as_long_as_a_whole_batch(caps
     job.run()
     assert job.choices[-1][0] == "localsgd"
     assert "only_worker=None" not in job.choices[-1][1]
-    first_step = 1001 + job.settings.index(job.choices[-1]) + 1
+    first_step = 1001 + job.settings.index(job.choices[-1])
     output = capsys.readouterr().err
     assert f"from step {first_step} on, you get nearly one machine's steps" in output
     assert output.count("the point of resuming") == 1
