@@ -21,6 +21,7 @@ from pushreduce.algorithms.components.optimizer_state import keeping_state
 from pushreduce.communication.interface.agreement import build_on_all
 from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
+from pushreduce.communication.interface.remedies import remedy
 from pushreduce.compression.setting import compression_named
 from pushreduce.gradients.combiner import Combiner
 from pushreduce.gradients.mean_gradient import MeanGradient
@@ -143,7 +144,8 @@ class OwnGradients(DividedScript, Combiner):
     def __init__(self, worker: GuardedWorker, clock: StepClock, automatic: AutomaticChoice | None) -> None:
         if worker.sharded is not None or worker.live is not None:
             raise UsageError(
-                "a divided step needs the whole model on fixed ranks: with FSDP2 or join, use optimizer.prepare()"
+                "a divided step needs the whole model on fixed ranks: "
+                + remedy("with FSDP2 or join, use optimizer.prepare()", if_unchanged="for FSDP2, add --ddp")
             )
         super().__init__(worker, clock, automatic, batch_size=1)
         self.model = worker.model

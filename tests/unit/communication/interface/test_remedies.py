@@ -34,7 +34,7 @@ ONLY_FOR_THE_API = [
     "optimizer/keywords.py", "optimizer/optimizer.py", "optimizer/process.py", "optimizer/resuming/saved_state.py",
     "algorithms/components/combined_optimizer.py", "optimizer/collectives/process_group.py", "communication/mpi/*",
     "communication/runtime/launch.py", "optimizer/collectives/nccl_handover.py",
-    "communication/runtime/devices/nccl.py", "gradients/hooks/compression_hook.py",
+    "communication/runtime/devices/nccl.py", "gradients/hooks/compression_hook.py", "gradients/step.py",
     # Trainers that the script has connected itself
     "integrations/lightning*.py", "integrations/transformers.py",
 ]  # fmt: skip
