@@ -14,6 +14,8 @@ The script then clips the gradient and steps its optimizer, as on one machine.
 
 | Further module | Subject |
 | --- | --- |
+| `assignment` | Which rank gets which rows |
+| `split_cost` | How much longer rows take in slices than whole |
 | `reports` | The small message that travels beside the gradients |
 | `trained_parameters` | Finds the parameters to average, and notices an unfrozen layer |
 | `replicas` | Keeps the ranks' weights and buffers equal |

@@ -18,10 +18,10 @@ from pushreduce.algorithms.worker.coordinator import call_site
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.agent import client
 from pushreduce.communication.runtime.launch import has_agent
+from pushreduce.gradients.assignment import rows_by_rank
 from pushreduce.gradients.combiner import Combiner
 from pushreduce.gradients.same_batches import NUM_COMPARED_FIRST, SameBatches
-from pushreduce.gradients.splitting.assignment import rows_by_rank
-from pushreduce.gradients.splitting.split_cost import SplitCost, has_room_for_whole, is_whole_step
+from pushreduce.gradients.split_cost import SplitCost, has_room_for_whole, is_whole_step
 
 _UNEVEN_RATIO = 1.5
 """The ratio of the largest to the smallest of the first micro-batches above which they count as uneven."""

@@ -8,8 +8,8 @@ from divided_training import DividedTraining
 from torch import nn
 
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.gradients.assignment import Assignment
 from pushreduce.gradients.passes import DividedPasses
-from pushreduce.gradients.splitting.assignment import Assignment
 from pushreduce.gradients.splitting.policy import SplitPolicy
 from pushreduce.gradients.splitting.rows import Layout
 from pushreduce.gradients.splitting.split import Reduction, Split

@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.checkpoint import checkpoint
 
-from pushreduce.gradients.splitting.assignment import Assignment
+from pushreduce.gradients.assignment import Assignment
 from pushreduce.gradients.splitting.equivalence_check import check_equivalence
 from pushreduce.gradients.splitting.rows import Count, Layout
 from pushreduce.gradients.splitting.saved_state import SavedState

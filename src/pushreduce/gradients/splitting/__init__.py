@@ -9,8 +9,6 @@ computing one micro-batch both ways.
 | `policy` | When micro-batches are split, and when they stay whole |
 | `rows` | The rows of a micro-batch, and what can be counted in them |
 | `split` | The weights of a slice's gradient and of the values that it logs |
-| `assignment` | Which rank gets which rows |
-| `split_cost` | How much longer rows take in slices than whole |
 | `equivalence_check` | The comparison of a micro-batch with its slices |
 | `logged_values` | Merges what the ranks' passes have logged into the values of one machine |
 | `side_effects` | What passes do besides adding up gradients, which several hosts cannot repeat exactly |
