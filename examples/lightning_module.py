@@ -18,7 +18,7 @@ class Classifier(LightningModule):
 
     def __init__(self):
         super().__init__()
-        self.layers = nn.Sequential(nn.Linear(64, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 10))
+        self.layers = nn.Sequential(nn.Linear(64, 64), nn.LayerNorm(64), nn.ReLU(), nn.Linear(64, 10))
 
     def training_step(self, batch, batch_idx):
         x, y = batch

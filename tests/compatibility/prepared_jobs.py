@@ -21,6 +21,8 @@ from stopped_jobs import (
     slow_cluster,
 )
 
+import pushreduce
+
 PROGRAM = Path(__file__).resolve().with_name("prepared_loop.py")
 EXACT = [f"{case}/{way}" for case in ("allreduce", "forecast", "scaled") for way in ("own", "consensus")]
 """Their weights depend neither on the timing nor on the rounding of compressed messages."""
@@ -46,7 +48,7 @@ _STEP = """\
 """
 
 
-def upgraded(program: Path, *, keeps_wrapper: bool) -> Path:
+def upgraded(program: Path, case: str, *, keeps_wrapper: bool) -> Path:
     """Returns a copy of a stored program with the changelog's `DividedStep` in place of `prepare`."""
     changes = {
         _PASS: "        step.backward(rows, loss_of)\n",
@@ -54,9 +56,10 @@ def upgraded(program: Path, *, keeps_wrapper: bool) -> Path:
         "used += rows.tolist()": "used += rows.tolist() if index == 0 else []",  # Each rank has whole batches.
     }
     if not keeps_wrapper:
+        compression = "none" if case == "allreduce" else "auto"
         changes |= {
             "pushreduce.DistributedOptimizer(optimizer, model, communicator=communicator, **CASES[case])": "optimizer",
-            "(model, optimizer, communicator": '(model, optimizer, compression="none" if case == "allreduce" else "auto", communicator',
+            "(model, optimizer, communicator": f'(model, optimizer, compression="{compression}", communicator',
             "    optimizer.finish()\n": "",
             "with optimizer.consensus():": "if True:",
             "optimizer.global_samples": "scheduler.last_epoch * BATCH_SIZE",
@@ -72,8 +75,9 @@ def upgraded(program: Path, *, keeps_wrapper: bool) -> Path:
 
 
 def simulate(program: Path, case: str, way: str, *, keeps_wrapper: bool = True) -> None:
-    if case not in WITH_LOCAL_STEPS:
-        program = upgraded(program, keeps_wrapper=keeps_wrapper)
+    # `record_release.py` may be running a release that has no such step yet.
+    if case not in WITH_LOCAL_STEPS and hasattr(pushreduce, "DividedStep"):
+        program = upgraded(program, case, keeps_wrapper=keeps_wrapper)
     run = runpy.run_path(str(program))["run"]
     if case == "join":
         on_joining_hosts(lambda communicator, index: run(case, way, index, communicator))

@@ -84,9 +84,12 @@ assert watch.num_validations >= 2
 assert all_equal(watch.num_validations)
 assert resumed.current_epoch == saved["epoch"] + 3
 (optimizer_state,) = saved["optimizer_states"]
+assert "pushreduce" not in optimizer_state  # The divided step leaves the optimizer plain.
+later = torch.load(by_steps.best_model_path, weights_only=False)
+(optimizer_state,) = later["optimizer_states"]
 assert optimizer_state["pushreduce"]["own"] is None
 assert optimizer_state["pushreduce"]["samples"] > 0
-own = torch.load(by_steps.best_model_path, weights_only=False)["state_dict"]
+own = later["state_dict"]
 assert all_equal([tensor.double().sum().item() for tensor in own.values()])
 assert len(list(Path("csv/lightning_logs").iterdir())) == 1
 
@@ -122,6 +125,7 @@ assert all_equal(digest(half))
 # When one rank stops alone, the others are notified and do not wait for it.
 alone = again(StopsAlone(), max_epochs=50, check_val_every_n_epoch=1)
 stopped = example["Classifier"]()
+stopped.layers[1] = nn.BatchNorm1d(64)  # Its statistics must end equal too.
 alone.fit(stopped, loader, held_out)
 assert alone.current_epoch < 50
 assert all_equal(digest(stopped))

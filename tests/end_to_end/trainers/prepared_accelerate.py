@@ -101,7 +101,9 @@ if __name__ == "__main__":
                 sorted(row for rows in batches for row in rows) == [*range(data.SIZE)] for batches in epochs
             ), name
         later_epochs, resumed = train(make_loader, True, **options)
-        assert later_epochs == [epochs[0][3:], *epochs[1:]], name
-        data.assert_same(f"{name}, resumed", resumed, result)
+        assert later_epochs[0] == epochs[0][3:], name
+        data.assert_same(f"{name}, resumed", resumed, train_alone([epochs[0], *later_epochs[1:]]))
+        # Accelerate does not count the epoch of `skip_first_batches`, on which some samplers base their order.
+        assert options or make_loader is data.uneven or later_epochs[1:] == epochs[1:], name
     check_opposite_order()
     print("all checks passed")

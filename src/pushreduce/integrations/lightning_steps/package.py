@@ -20,7 +20,7 @@ class Package(NamedTuple):
         return import_module(f"{self.name}.{path}")
 
     def has_own_hook(self, trainer: Trainer, hook: str, also_of: Collection[str] = ()) -> bool:
-        """Returns whether code outside Lightning and pushreduce defines this hook for the `LightningModule` or for a callback.
+        """Returns whether the script, and not Lightning, defines this hook for the module or for a callback.
 
         Args:
             also_of: Lightning's own modules whose hooks count too, by paths such as "callbacks.spike".
