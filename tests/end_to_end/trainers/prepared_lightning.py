@@ -187,7 +187,7 @@ CASES = {
     "layout": {"kind": SamplesLast},
     "sharded": {"kind": Sharded},
     "tokens": {"kind": ByTokens, "accumulate_grad_batches": 2},
-    "metrics": {"kind": WithMetrics},
+    "metrics": {"kind": WithMetrics, "num_sanity_val_steps": 0},
     "manual": {"kind": Manual},
     "resume": {"resumes": True, "loader": data.stateful if data.HAS_TORCHDATA else data.shuffled},
     "skip": {"kind": Skipping, "gradient_clip_val": 0.5},
