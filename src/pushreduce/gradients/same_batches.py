@@ -81,6 +81,20 @@ class SameBatches:
                 self.checksum = _checksum((own.samples, 0 if may_be_augmented else own.values), self.checksum)
         return self._sent_by_rank_0(drawn) if self._is_sending else drawn
 
+    def require_same_samples(self, drawn: Sequence[Any]) -> None:
+        """Raises UsageError on all ranks if their micro-batches have other samples. It is collective.
+
+        A loop's ranks that differ from the first batch on probably have a shard each, and that of rank 0 is not all
+        data.
+        """
+        own = _summary_of(drawn)
+        key = own.samples, 0 if own.has_labels else own.values
+        if len(set(self._coordinator.all_gather_object("the first batch", key))) > 1:
+            raise UsageError(
+                "the ranks have different first batches: give every rank one machine's loader with all the data and "
+                "no DistributedSampler, and seed any generator of your own"
+            )
+
     def replace(self, drawn: list[Any]) -> list[Any]:
         """Returns rank 0's micro-batches in place of some whose checksums have differed. It is collective."""
         self.checksum = 0

@@ -108,7 +108,8 @@ class DividedStep:
 
         Args:
             batch: A tensor, or any nesting of tuples, lists and dictionaries, with a row for each sample. Leave it on
-                the CPU, so that only this rank's rows reach the GPU. Ranks with another batch get that of rank 0.
+                the CPU, so that only this rank's rows reach the GPU. All ranks need the same batches. If later
+                ones differ, they get those of rank 0.
             loss_of: Returns the loss of some rows of the batch. A rank may call it several times or not at all, so it
                 must do nothing else. For metrics, it may return a dictionary of tensors, with the loss under "loss".
             scaler: The `GradScaler` that scales the loss before the backward pass.
@@ -202,6 +203,8 @@ class DividedStep:
     ) -> Loss:
         """Takes a divided step up to the whole gradient, and returns its loss."""
         divider = passes.divider
+        if not divider.same_batches.num_draws:
+            divider.same_batches.require_same_samples(batches)
         # Ranks that work alone send no checksum with their gradients, so they compare every batch at once.
         is_due = not divider.combiner.compares_batches or divider.combiner.works_alone
         batches = divider.same_batches.of_rank_0(batches, is_due=is_due)

@@ -437,6 +437,11 @@ def test_a_named_algorithm_refuses_a_second_call_in_one_step():
         together(clamps_after_accumulating, num_ranks=2, wrap=with_forecast)
 
 
+def test_ranks_with_a_shard_each_are_refused():
+    with pytest.raises(UsageError, match="DistributedSampler"):
+        together(lambda loop, number: plain(loop, 3 * number + loop.rank))
+
+
 def test_a_loss_for_each_row_is_refused():
     def habit(loop, number):
         loop.backward(
