@@ -1,8 +1,8 @@
 """The loop of `DividedStep.epochs`, which knows its place in the data, and so can continue after a restart.
 
-A step is complete when the loop asks for the next batch, and the optimizer has used all gradients. A snapshot of the
-small state is taken at each such point. The weights are not copied, because a rank is interrupted only where it waits
-for others, and they then belong to one of the last two snapshots or to none.
+A step is complete when the loop first asks for a batch after an update that has used all gradients. The store gets a
+snapshot of the small state at each such point, and at the start of each epoch. The weights are not copied, because a
+rank is interrupted only where it waits for others, and they then belong to one of the last two snapshots or to none.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from torch import nn
 from pushreduce.algorithms.components.combined_optimizer import parts_of
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.gradients.mean_gradient import MeanGradient
-from pushreduce.gradients.named_algorithm import Synchroniser
+from pushreduce.gradients.named_algorithm import Synchroniser, stepped_by
 from pushreduce.optimizer.batches.random_state import Generators
 
 type Snapshot = dict[str, Any]
@@ -65,18 +65,18 @@ class Epochs:
     def count_backward(self) -> None:
         """Notes that the loop computes a gradient."""
         self.num_backward_calls += 1
-        self._steps_at_backward = self._num_steps
+        self._steps_at_backward = self.num_steps
 
     @property
     def has_unused_gradients(self) -> bool:
         """Whether the optimizer has taken no step since the last backward pass."""
-        return self._steps_at_backward == self._num_steps
+        return self._steps_at_backward == self.num_steps
 
     def _count_step(self, *_: object) -> None:
         self._num_plain_steps += 1
 
     @property
-    def _num_steps(self) -> int:
+    def num_steps(self) -> int:
         """The number of the loop's calls of `optimizer.step()`."""
         if self._synchroniser is None or isinstance(self._synchroniser, MeanGradient):
             return self._num_plain_steps
@@ -93,7 +93,8 @@ class Epochs:
                 )
         if self._synchroniser is not None and stores:
             store = stores[0](self._model, self._synchroniser, loader, count)
-            yield from _StoredLoop(self, store, loader, count, keep).epochs()
+            optimizer = stepped_by(self._synchroniser)
+            yield from _StoredLoop(self, store, self._model, optimizer, loader, count, keep).epochs()
         else:
             yield from ((epoch, iter(loader)) for epoch in range(count))
         if isinstance(self._synchroniser, MeanGradient):
@@ -104,10 +105,21 @@ class _StoredLoop:
     """One call of `epochs` under `pushreduce run`."""
 
     def __init__(
-        self, steps: Epochs, store: Store, loader: Iterable[Any], count: int, keep: Sequence[Any]
+        self,
+        steps: Epochs,
+        store: Store,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        loader: Iterable[Any],
+        count: int,
+        keep: Sequence[Any],
     ) -> None:
         self._steps = steps
         self._store = store
+        self._parameters = list(model.parameters())
+        self._optimizer = optimizer
+        self._restored_groups: list[dict[str, Any]] = []
+        """The optimizer's settings, such as its learning rates, as the store has restored them."""
         self._loader = loader
         self._count = count
         self._keep = keep
@@ -132,8 +144,9 @@ class _StoredLoop:
                 # Starting the workers draws a number, which only the first epoch has done.
                 iter(self._loader)
         if restored is not None:
-            # The script has repeated its lines before the epoch's first batch, which may have reset a running sum.
-            self._load_kept(restored)
+            # The script has repeated its lines before the epoch's first batch. They may have reset a running sum, or
+            # lowered the learning rate a second time.
+            self._load_settings(restored)
             self._generators.set_state(restored["generators_at_epoch_start"])
         self._at_epoch_start = self._generators.state()
         snapshot = self._snapshot(epoch, position)
@@ -144,8 +157,11 @@ class _StoredLoop:
             self._generators.set_state(restored["generators"])
             snapshot = self._snapshot(epoch, position)
         # The snapshot after an epoch's last batch is never noted, so that a resumed epoch has at least one.
+        noted_steps = None
         for batch in batches:
-            if not self._steps.has_unused_gradients:
+            # A loop may draw all micro-batches of a step before it computes any, so only the first one begins a step.
+            if self._steps.num_steps != noted_steps and not self._steps.has_unused_gradients:
+                noted_steps = self._steps.num_steps
                 self._store.note(
                     self._steps.num_backward_calls, snapshot, (epoch + position / length) / self._count
                 )
@@ -161,19 +177,29 @@ class _StoredLoop:
             "generators": self._generators.state(),
             "generators_at_epoch_start": self._at_epoch_start,
             "gpu_generator": torch.cuda.get_rng_state() if torch.cuda.is_initialized() else None,
+            "requires_grad": [parameter.requires_grad for parameter in self._parameters],
             "kept": [_copy_of(each if isinstance(each, dict) else each.state_dict()) for each in self._keep],
         }
 
     def _load(self, snapshot: Snapshot) -> int:
-        """Restores the kept objects and the generators, and returns the epoch with which the loop continues."""
+        """Restores what the store has left to the loop, and returns the epoch with which the loop continues."""
+        self._restored_groups = [
+            {name: _copy_of(value) for name, value in group.items() if name != "params"}
+            for group in self._optimizer.param_groups
+        ]
         self._steps.num_backward_calls = snapshot["num_backward_calls"]
         self._generators.set_state(snapshot["generators"])
         if snapshot["gpu_generator"] is not None and torch.cuda.is_initialized():
             torch.cuda.set_rng_state(snapshot["gpu_generator"])
-        self._load_kept(snapshot)
+        self._load_settings(snapshot)
         return int(snapshot["epoch"])
 
-    def _load_kept(self, snapshot: Snapshot) -> None:
+    def _load_settings(self, snapshot: Snapshot) -> None:
+        """Restores the optimizer's settings, which layers are frozen, and the kept objects."""
+        for group, settings in zip(self._optimizer.param_groups, self._restored_groups, strict=False):
+            group.update(_copy_of(settings))
+        for parameter, requires_grad in zip(self._parameters, snapshot["requires_grad"], strict=True):
+            parameter.requires_grad_(requires_grad)
         for each, state in zip(self._keep, _copy_of(snapshot["kept"]), strict=True):
             if isinstance(each, dict):
                 each.clear()
