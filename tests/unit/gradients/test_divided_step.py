@@ -252,6 +252,15 @@ def has_fewer_rows_than_ranks(loop, number):
     loop.update()
 
 
+def edits_batch_in_place(loop, number):
+    def loss(model, rows):
+        inputs, labels = rows
+        return cross_entropy(model(inputs.mul_(2)), labels.masked_fill_(labels == 0, -100))
+
+    loop.backward(batch_of(number), loss)
+    loop.update()
+
+
 HABITS = [
     plain,
     summed_loss,
@@ -270,6 +279,7 @@ HABITS = [
     has_other_rate_on_one_host,
     returns_metrics,
     has_fewer_rows_than_ranks,
+    edits_batch_in_place,
 ]
 
 

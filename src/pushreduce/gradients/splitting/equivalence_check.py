@@ -112,7 +112,8 @@ def check_equivalence(
     first_rows = [*range(0, num_rows - size, size - 1), num_rows - size]
     verdicts = []
     for first in first_rows:
-        verdict = _try_rows(layout, layout.take(inputs, range(first, first + size)), run, model, owners)
+        group = inputs if size == num_rows else layout.take(inputs, range(first, first + size))
+        verdict = _try_rows(layout, group, run, model, owners)
         if verdict.lacks_memory and size > 2:
             return check_equivalence(layout, inputs, run, model, owners, max(size // 2, 2))
         if verdict.obstacle:
@@ -149,7 +150,8 @@ def _try_rows(
     row_slices = [RowSlice(0, inputs, rows, any_split) for rows in rows_of_slices(num_rows)]
     state = SavedState(model, owners)
     try:
-        whole = _outcome_of(RowSlice(0, inputs), run, model)
+        # As a slice, the pass gets a copy. The other slices and the step itself need the inputs unchanged.
+        whole = _outcome_of(RowSlice(0, inputs, range(num_rows), any_split), run, model)
         if names := state.changed_weights():
             return Verdict([], {}, f"a pass changes {names[0]}", changes_buffers=True, changes_weights=True)
         if names := state.changed_buffers():

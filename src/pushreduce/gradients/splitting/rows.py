@@ -52,12 +52,8 @@ class Layout(NamedTuple):
         return num_rows if fits_layout else 1
 
     def take(self, inputs: Any, rows: range) -> Any:
-        """Returns the inputs with only these rows.
-
-        The containers are copied, because a pass may change them. For example, a trainer removes the labels.
-        """
-        num_rows = self.num_rows(inputs)
-        return _rows_of(inputs, None if len(rows) == num_rows else rows, num_rows)
+        """Returns a copy of the inputs with only these rows, which a pass may change in place."""
+        return _rows_of(inputs, rows, self.num_rows(inputs))
 
     def counts_in(self, inputs: Any) -> list[Count]:
         """Returns all that a loss might be a mean over, apart from the rows themselves."""
@@ -89,7 +85,7 @@ class Layout(NamedTuple):
 
 
 def with_new_containers(inputs: Any) -> Any:
-    """Returns all rows of inputs of any layout, in containers that a pass may change."""
+    """Returns all rows of inputs of any layout, in new containers, because a trainer's pass removes the labels."""
     return _rows_of(inputs, rows=None, num_rows=1)
 
 
