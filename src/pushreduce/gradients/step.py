@@ -93,6 +93,8 @@ class DividedStep:
         """What the checks have shown about each loss function, by its code."""
         self._with_metrics: set[object] = set()
         """The code of those loss functions that return a dictionary."""
+        self._has_failed = False
+        """Whether this rank's last step has raised an error, which the script may have caught."""
         self._epochs = Epochs(model, self._synchroniser)
         if self._synchroniser is not None and (ranks := self._synchroniser.communicator).size > 1:
             self._passes = DividedPasses(DividedMicroBatches(combiner_of(self._synchroniser), 1), owners=[])
@@ -137,15 +139,25 @@ class DividedStep:
         if self._passes is None:
             self._epochs.count_backward()
             return _summed([run(batch) for batch in batches])
+        if self._has_failed:  # Unless all ranks have left that step, this raises an error on all.
+            self._passes.divider.coordinator.barrier("the step after an error in the loss function")
+            self._has_failed = False
         earlier = self._take_gradients()
         self._epochs.count_backward()
         if scaler is not None:  # Its first call creates the scale, which a rank without rows needs too.
             scaler.scale(torch.zeros((), device=self._passes.divider.combiner.device))
-        result = self._compute(self._passes, batches, loss_of, run)
-        with torch.no_grad():
-            for parameter, gradient in earlier.items():
-                parameter.grad = gradient if parameter.grad is None else gradient.add_(parameter.grad)
-        return result
+        try:
+            return self._compute(self._passes, batches, loss_of, run)
+        except BaseException:
+            self._has_failed = True
+            # Each rank has only what its own passes have left.
+            self._model.zero_grad()
+            self._passes.logged.discard(self._epochs.num_backward_calls)
+            raise
+        finally:
+            with torch.no_grad():
+                for parameter, gradient in earlier.items():
+                    parameter.grad = gradient if parameter.grad is None else gradient.add_(parameter.grad)
 
     def epochs(
         self, loader: Iterable[Any], count: int, *, keep: Sequence[object] = ()

@@ -1,6 +1,6 @@
 """A plain loop with `DividedStep` ends with the weights of the same loop on one machine, whatever its habits."""
 
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 
 import pytest
@@ -406,6 +406,37 @@ def test_a_rank_that_ends_early_gets_a_remedy():
 
     with pytest.raises(CoordinationError, match="on all ranks at once"):
         together(habit, num_ranks=2)
+
+
+def catching_errors(raising_ranks):
+    """Returns a habit that skips a batch whose loss raises an error, after some of its passes have succeeded."""
+
+    def habit(loop, number):
+        def loss(model, rows):
+            if rows[2].any() and loop.rank in raising_ranks:
+                raise MemoryError
+            return {"loss": mean_loss(model, rows), "labels": rows[1].sum()}
+
+        def batch(part, *, raises=False):
+            return *batch_of(100 * part + number), torch.full((12,), raises)
+
+        loop.accumulate([batch(part) for part in range(8)], loss)
+        # Eight micro-batches stay whole, and each of two ranks gets one of the last four.
+        with suppress(MemoryError):
+            loop.accumulate([batch(part, raises=number == 18 and part >= 4) for part in range(8)], loss)
+        loop.update()
+
+    return habit
+
+
+def test_a_loop_may_catch_an_error_that_all_ranks_raise():
+    habit = catching_errors(raising_ranks=(0, 1))
+    assert_like(together(habit, num_ranks=2), alone(habit))
+
+
+def test_a_rank_that_catches_an_error_by_itself_gets_a_remedy():
+    with pytest.raises(CoordinationError, match="after an error"):
+        together(catching_errors(raising_ranks=(1,)), num_ranks=2)
 
 
 def test_one_rank_may_save_inside_a_trainers_evaluation():
