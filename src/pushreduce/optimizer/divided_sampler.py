@@ -65,8 +65,8 @@ class DividedBatchSampler(Sampler[list[int]]):
         self._length = len(dataset) // batch_size if drop_last else math.ceil(len(dataset) / batch_size)
         self._dealer = optimizer.batches.deal_with(PartsBySpeed, batch_size)
         self._epoch = 0
-        self._first_iteration: int | None = None
-        """The dealer's number of epochs at the first iteration since `set_epoch`."""
+        self._steps_at_epoch = self._dealer.clock.num_steps
+        """The number of steps at the last call of `set_epoch`."""
         self.sizes: set[int] = set()
         """The sizes of the local batches that this rank has been given."""
 
@@ -78,7 +78,7 @@ class DividedBatchSampler(Sampler[list[int]]):
     def set_epoch(self, epoch: int) -> None:
         """Selects the order of the next iteration. A run that may be resumed calls it before every epoch."""
         self._epoch = epoch
-        self._first_iteration = None
+        self._steps_at_epoch = self._dealer.clock.num_steps
 
     def __len__(self) -> int:
         return self._length
@@ -88,10 +88,9 @@ class DividedBatchSampler(Sampler[list[int]]):
 
     def _parts(self) -> Iterator[tuple[Part, list[int]]]:
         dealer = self._dealer
-        if self._first_iteration is None:
-            self._first_iteration = dealer.num_epochs
-        # Every epoch has its own order, also if the script does not call `set_epoch`.
-        epoch = self._epoch + ((dealer.num_epochs - self._first_iteration) << 32)
+        # Every epoch has its own order, also if the script does not call `set_epoch`. All ranks begin it after the
+        # same step, whatever other iterations some of them have made.
+        epoch = self._epoch + ((dealer.clock.num_steps - self._steps_at_epoch) << 32)
         order = order_of_epoch(self._dataset, epoch, self._seed, self._shuffle)
         first_number = dealer.begin_iteration(self._length)
         dealer.first_batch = f"{epoch} {first_number}"

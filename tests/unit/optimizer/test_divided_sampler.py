@@ -345,3 +345,38 @@ def test_a_rank_without_gradients_clips_the_mean_as_the_others_do():
         return model.state_dict()
 
     torch.testing.assert_close(*SimulatedCluster(2).run(body), rtol=0, atol=0)
+
+
+def test_a_loop_that_begins_an_iteration_for_each_step_gets_new_batches():
+    def body(ranks):
+        model, optimizer = wrap(ranks)
+        sampler, parts = DividedBatchSampler(DATA, 16, optimizer), []
+        for _ in range(4):
+            parts.append(next(iter(sampler)))
+            model(DATA[parts[-1]]).mean().backward()
+            optimizer.step(num_samples=len(parts[-1]))
+        optimizer.finish()
+        return parts
+
+    batches = {frozenset(own + other) for own, other in zip(*SimulatedCluster(2).run(body), strict=True)}
+    assert [len(batch) for batch in batches] == [16] * 4
+
+
+def test_one_rank_may_iterate_over_a_whole_epoch_without_training():
+    def body(ranks):
+        model, optimizer = wrap(ranks)
+        sampler, used = DividedBatchSampler(DATA[:192], 16, optimizer), []
+        for _ in range(2):
+            used.append([])
+            for rows in sampler:
+                model(DATA[rows]).mean().backward()
+                ranks.clock.sleep((1, 3)[ranks.rank] * len(rows) / 16)
+                optimizer.step(num_samples=len(rows))
+                used[-1] += rows
+            if ranks.rank == 0:
+                assert len(list(sampler)) == 12
+        optimizer.finish()
+        return used
+
+    for own, other in zip(*SimulatedCluster(2).run(body), strict=True):
+        assert sorted(own + other) == list(range(192))

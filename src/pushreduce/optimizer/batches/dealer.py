@@ -4,7 +4,7 @@ A dealer does not know the script's loss. It treats a rank's gradient as a mean 
 Only `DividedStep` verifies that the result is one machine's.
 
 The ranks do not communicate when they begin an iteration, because one of them may only look at a batch, or may have
-skipped a step. Each of them instead derives the order of the data from the number of the epoch.
+skipped a step. Each of them instead derives the order of the data from counts that are the same on all ranks.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from abc import abstractmethod
 from collections import deque
 from collections.abc import Iterable, Iterator
 from statistics import fmean, median_low
+from typing import ClassVar
 
 from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
@@ -44,6 +45,9 @@ class Dealer(DividedScript):
         UsageError: If the batch is too small to give every rank a part.
     """
 
+    _counts_epochs_without_steps: ClassVar[bool]
+    """Whether a complete iteration is an epoch even if this rank has taken no step in it."""
+
     def __init__(
         self, keeper: StateKeeper, clock: StepClock, automatic: AutomaticChoice | None, batch_size: int
     ) -> None:
@@ -61,9 +65,11 @@ class Dealer(DividedScript):
         worker.average_in_step()  # `backward()` does not know how many samples a rank's gradient stands for.
         self._parts = DealtParts(worker)
         self.num_epochs = 0
-        """The iterations that the script has completed, or has left after a step."""
+        """The iterations that have counted as epochs."""
         self._num_running = 0
         """The iterations that have begun and not ended."""
+        self._follows_look = False
+        """Whether the latest iteration has ended without a step, and none is running."""
         self.first_batch = ""
         """A checksum of the first batch of the latest iteration, which the loader sets."""
         self._usual_samples = 0
@@ -87,20 +93,22 @@ class Dealer(DividedScript):
         part_before = self._parts.latest
         is_complete = False
         self._num_running += 1
+        self._follows_look = False
         try:
             for part, data in parts:
                 self._parts.hand_out(part)
                 yield data
             is_complete = True
         finally:
-            if not is_complete and self.clock.num_steps == steps_before:
-                if (
-                    self._num_running > 1
-                ):  # The look has interrupted an iteration, whose part the script still holds.
-                    self._parts.return_to(part_before)
-            elif self.num_epochs == epoch:
-                self._count_epoch(is_complete=is_complete)
             self._num_running -= 1
+            if self.clock.num_steps > steps_before or (is_complete and self._counts_epochs_without_steps):
+                if self.num_epochs == epoch:
+                    self._count_epoch(is_complete=is_complete)
+            elif self._num_running:
+                # The look has interrupted an iteration, whose part the script still holds.
+                self._parts.return_to(part_before)
+            else:
+                self._follows_look = True
 
     def _count_epoch(self, *, is_complete: bool) -> None:
         self.num_epochs += 1
@@ -152,6 +160,8 @@ class Dealer(DividedScript):
 class EqualParts(Dealer):
     """The dealer of `prepare`. Its parts are equal, so that no loss can give a fast rank too much weight."""
 
+    _counts_epochs_without_steps = True  # A rank may have skipped all its steps.
+
     def __init__(
         self, keeper: StateKeeper, clock: StepClock, automatic: AutomaticChoice | None, batch_size: int
     ) -> None:
@@ -193,6 +203,11 @@ class EqualParts(Dealer):
     def _samples_of_step(self, given: int | None) -> int:
         if not self.first_batch and self.ranks.size > 1:
             warn_if_unused(self.clock.num_steps)
+        if (
+            self._follows_look
+        ):  # The script trains on `next(iter(loader))`, so the next iteration needs a new order.
+            self._follows_look = False
+            self._count_epoch(is_complete=False)
         num_rows = self._parts.take_rows()
         self._num_rows += num_rows
         return num_rows if given is None else whole_number(given)
@@ -204,6 +219,8 @@ class PartsBySpeed(Dealer):
     The parts stay equal if the ranks' gradients mix, as under SyncBatchNorm, because a weight would then come too late.
     They also stay equal for a summed loss, whose factor must be known before the step.
     """
+
+    _counts_epochs_without_steps = False  # All ranks take every step, but one may iterate by itself.
 
     def __init__(
         self, keeper: StateKeeper, clock: StepClock, automatic: AutomaticChoice | None, batch_size: int

@@ -125,7 +125,8 @@ def mark_loss(loss: torch.Tensor, divisor: float | torch.Tensor | Literal["sum"]
 
     Args:
         loss: A single number.
-        divisor: "sum" for a sum, or the number of samples or tokens of a mean. A mean stays as it is.
+        divisor: "sum" for a sum, or the number of samples or tokens of a mean. A mean stays as it is, except that
+            one over nothing adds no gradient.
 
     Returns:
         The same value, to be used in place of `loss`.
@@ -137,8 +138,11 @@ def mark_loss(loss: torch.Tensor, divisor: float | torch.Tensor | Literal["sum"]
         raise UsageError(
             f"mark_loss() got a loss of shape {tuple(loss.shape)}: reduce it to one number first"
         )
-    if (parts := _in_use.get()) is None or not (isinstance(divisor, str) and loss.requires_grad):
+    if (parts := _in_use.get()) is None or not loss.requires_grad:
         return loss
+    if not isinstance(divisor, str):
+        # A part may have no tokens although its batch has some, and the gradient of 0 / 0 is not finite.
+        return loss if divisor > 0 else loss.detach().requires_grad_()
     marked = loss.clone()  # The factor must not reach other uses of the loss.
     marked.register_hook(partial(torch.mul, other=parts.factor_of_sum()))
     return marked

@@ -332,6 +332,27 @@ def test_a_stream_whose_ranks_set_different_num_workers_after_prepare_is_refused
         run(loop, lambda: DataLoader(ShiftableStream(), 16, num_workers=1))
 
 
+def test_a_loop_that_begins_an_iteration_for_each_step_gets_new_batches():
+    def loop(script):
+        for _ in range(4):
+            script.train([next(iter(script.loader))])
+
+    first, second = run(loop, lambda: DataLoader(ROWS, 16, shuffle=True))
+    batches = [frozenset(own + other) for own, other in zip(first.batches, second.batches, strict=True)]
+    assert [len(batch) for batch in set(batches)] == [16] * 4
+
+
+def test_a_marked_mean_over_nothing_adds_no_gradient():
+    def loss(outputs, labels):
+        is_counted = labels < 0
+        mean = (outputs.sum(1) * is_counted).sum() / is_counted.sum()
+        return mark_loss(mean, is_counted.sum()) + cross_entropy(outputs, labels)
+
+    (alone := Script(None)).train()
+    for script in run(lambda script: script.train(loss=loss)):
+        torch.testing.assert_close(script.model.state_dict(), alone.model.state_dict(), rtol=0, atol=1e-10)
+
+
 def test_a_loop_that_does_not_use_the_prepared_loader_is_told():
     with pytest.warns(UserWarning, match="without the loader"):
         run(lambda script: script.train(script.loader.original))
