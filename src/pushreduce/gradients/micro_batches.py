@@ -178,12 +178,6 @@ class DividedMicroBatches:
         if num_steps > 0:
             self.notices.describe(num_steps=max(num_steps - clock.num_earlier_steps, 1))
 
-    def note_loss_scaling(self) -> None:
-        """Notes the difference that a `GradScaler` causes."""
-        self.notices.note_difference(
-            "an overflow in float16 may skip other samples, or shift the schedule by a step"
-        )
-
     def set_least_rows(self, least: int, computed_rows: int | None = None) -> None:
         """Changes the rows that every rank computes at least. All ranks call it before the same step.
 

@@ -516,7 +516,6 @@ def test_the_fixed_costs_of_a_step_do_not_divide_an_evaluation():
         model = nn.Linear(1, 1)
         shares = Shares(AllReduceSGD(model, torch.optim.SGD(model.parameters()), communicator), 1024)
         shares._agreed_speeds = (Speed(1e-3, 0.05), Speed(1e-3, 0.5))
-        shares._add_division(0, shares._agreed_speeds)
-        return shares.by_agreed_speeds(64), shares.by_latest_speeds(64)
+        return shares.by_agreed_speeds(64)
 
-    assert SimulatedCluster(2).run(body) == [((32, 32), (32, 32))] * 2
+    assert SimulatedCluster(2).run(body) == [(32, 32)] * 2

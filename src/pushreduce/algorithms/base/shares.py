@@ -315,12 +315,11 @@ class Shares:
         """Each rank's share of a typical batch at about this step. It is the same on all ranks."""
         return [rows / self.typical_rows for rows in self._divide(self.typical_rows, self._agreed_speeds)]
 
-    def by_latest_speeds(self, num_rows: int) -> tuple[int, ...]:
-        """Returns each rank's rows of an evaluation, which has none of a step's fixed costs."""
-        return self._divide(num_rows, _per_row(self._divisions[-1].speeds))
-
     def by_agreed_speeds(self, num_rows: int) -> tuple[int, ...]:
-        """Works like `by_latest_speeds`, but gives all ranks the same result after the same step."""
+        """Returns each rank's rows of an evaluation, which has none of a step's fixed costs.
+
+        All ranks get the same result after the same step.
+        """
         return self._divide(num_rows, _per_row(self._agreed_speeds))
 
     def _divide(self, num_rows: int, speeds: tuple[Speed, ...]) -> tuple[int, ...]:

@@ -175,7 +175,7 @@ class Division:
         scaler = getattr(self._trainer.precision_plugin, "scaler", None)
         if scaler is not None:  # Its first call creates the scale, which a rank without slices needs too.
             scaler.scale(torch.ones((), device=self._module.device))
-            self.divider.note_loss_scaling()  # It reports that an overflow may skip other samples.
+            self.divider.notices.note_loss_scaling()
         inputs = [micro_batch.inputs for micro_batch in micro_batches]
         # The calls that were skipped for the earlier micro-batches come after all passes.
         before_update = [*_READERS_OF_GRADIENTS, "optimizer_step", *_BETWEEN_PASSES * (len(inputs) > 1)]

@@ -417,7 +417,7 @@ class DividedTrainer:
         if (scaler := trainer.accelerator.scaler) is not None:
             # A scaler gets its scale at the first pass, but a rank without any needs it too.
             scaler.scale(torch.zeros((), device=trainer.args.device))
-            self._divider.note_loss_scaling()
+            self._divider.notices.note_loss_scaling()
         self._divider.expect_steps(trainer.state.max_steps, trainer.state.global_step)
         self._logs.begin_step()
         run = partial(original, model)

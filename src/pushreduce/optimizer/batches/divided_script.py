@@ -49,33 +49,16 @@ class DividedScript(DividedBatches, BatchDivider):
                 "the algorithm auto for that"
             )
 
-    def set_least_rows(self, least: int, computed_rows: int | None = None) -> None:
-        """Changes the rows that every rank computes at least. All ranks call it before the same batch.
+    def set_least_rows(self, least: int) -> None:
+        """Changes the rows that even the slowest rank gets. All ranks call it before the same batch.
 
-        Args:
-            least: The rows that even the slowest rank gets. A value as large as the batch gives equal local batches.
-            computed_rows: The rows that all ranks together compute for a batch, if several compute the same ones.
+        A value as large as the batch gives equal local batches.
         """
         self.shares.least = least
-        if self._automatic is not None:
-            self._automatic.describe(
-                batch_size=self.batch_size, least_rows=least, computed_rows=computed_rows
-            )
+        self.notices.describe(batch_size=self.batch_size, least_rows=least)
 
     def note_loss_scaling(self) -> None:
-        """Notes the difference that a `GradScaler` causes."""
-        self.notices.note_difference(
-            "an overflow in float16 may skip other samples, or shift the schedule by a step"
-        )
-
-    def expect_steps(self, num_steps: float, num_completed: int) -> None:
-        """Takes a trainer's count of all its steps, if that is positive, and of those that it has completed.
-
-        Both must be the same on all ranks.
-        """
-        self.clock.num_earlier_steps = num_completed - self.clock.num_steps
-        if self._automatic is not None and num_steps > 0:
-            self._automatic.describe(num_steps=max(num_steps - self.clock.num_earlier_steps, 1))
+        self.notices.note_loss_scaling()
 
     def _wait_for_speeds(self, handle: Handle) -> None:
         """Waits for an exchange of speeds. Raises CoordinationError if a rank has stopped too early to take part."""
@@ -101,10 +84,7 @@ class DividedScript(DividedBatches, BatchDivider):
         """Completes all exchanges of speeds. It first prints the noted differences, if no line has done so."""
         self.notices.close()
         steps_by_rank = self.worker.coordinator.all_gather_object("close()", self.shares.num_steps)
-        self.settle_at(max(steps_by_rank))
-
-    def settle_at(self, num_steps: int) -> None:
-        """Completes the exchanges of speeds up to that step. A rank that has stopped earlier must still join them."""
-        for _ in range(self.shares.num_steps, num_steps):
+        # A rank that has stopped earlier must still join the exchanges of the later steps.
+        for _ in range(self.shares.num_steps, max(steps_by_rank)):
             self.shares.end_step()  # This counts a step, and starts the exchange that is due at it, if any.
         self.shares.settle()

@@ -51,6 +51,10 @@ class Notices:
         if not self._awaits_line_about_model:
             self.say(f"unlike on one machine, {clause}")
 
+    def note_loss_scaling(self) -> None:
+        """Notes the difference that a `GradScaler` causes."""
+        self.note_difference("an overflow in float16 may skip other samples, or shift the schedule by a step")
+
     def say(self, notice: str) -> None:
         """Prints a notice, unless it has been printed before."""
         if notice not in self._said and self._ranks.rank == 0 and self._ranks.size > 1:
