@@ -173,6 +173,7 @@ class MeanGradient(Combiner):
             yield
         finally:
             self._weight = None
+        # The caller now multiplies `.grad` by the slice's weight, which the sent copies have already.
         self._sender.allow_scaling()
 
     @uncompiled
@@ -213,7 +214,7 @@ class MeanGradient(Combiner):
             means = self._sender.receive(_WAIT)
             self._replicas.share_buffers(reports)
         assert self._buckets is not None
-        have_same_batches = len({report.batches for report in reports}) == 1
+        have_same_batches = len({report.batch_checksum for report in reports}) == 1
         have_unfrozen = any(report.has_new_parameters for report in reports)
         if not have_same_batches or have_unfrozen or any(report.must_resend for report in reports):
             # These means are not the step's. Each rank still has its own gradients, because only copies travel.
@@ -233,9 +234,9 @@ class MeanGradient(Combiner):
         buffers = self._replicas.buffers
         groups = self.optimizer.param_groups[: self._trained.num_groups]  # All reports are equally long.
         return Report(
-            batches=checksum,
+            batch_checksum=checksum,
             has_new_parameters=self._trained.have_changed(),
-            buffers=buffers.layout(),
+            buffer_layout=buffers.layout(),
             has_new_buffers=buffers.have_changed(),
             must_resend=self._sender.changed() is not None,
             learning_rates=[rate_of(group) for group in groups],

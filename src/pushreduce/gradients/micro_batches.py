@@ -30,7 +30,7 @@ _UNEVEN_RATIO = 1.5
 class DividedMicroBatches:
     """Divides the micro-batches of each step among the ranks, and has `combiner` combine their gradients.
 
-    Before each step, all ranks call one of two methods once. Suppose that a step has 4 micro-batches of 8 samples:
+    In each step, all ranks call one of two methods once. Suppose that a step has 4 micro-batches of 8 samples:
 
     - For `accumulate`, a row is a whole micro-batch. Two ranks with speeds of 3 : 1 compute 3 of them and 1.
     - For `accumulating`, a row may be a sample. Two ranks with speeds of 7 : 1 compute 28 samples and 4, so one
@@ -60,7 +60,7 @@ class DividedMicroBatches:
         """This rank's fraction of the rows in the present step."""
         self._factor = 1.0
         """The factor on the sum over this rank's passes in the present step. See `accumulate`."""
-        self._num_passes = 0
+        self._computed_rows = 0
         """The rows of all ranks together, including copies, in the first step that needs equal local batches."""
         self._seen_rows = 0
         """The rows of all ranks in all steps since the start, or since the last call of `count_rows`."""
@@ -75,7 +75,7 @@ class DividedMicroBatches:
         """The sizes of the job's first micro-batches. The ranks have compared those."""
 
     def accumulate(self, count: int, run: Callable[[int], object], factor: float = 1.0) -> None:
-        """Runs this rank's part of `count` micro-batches, and leaves the gradients as DDP's last pass would.
+        """Runs this rank's part of `count` micro-batches, and then combines the ranks' gradients.
 
         Args:
             run: Runs the forward and backward pass of the micro-batch with this index.
@@ -91,7 +91,8 @@ class DividedMicroBatches:
     ) -> Iterator[dict[int, range]]:
         """Returns the context in which the caller computes this rank's rows, which it yields by their micro-batch.
 
-        It works like `accumulate`, for micro-batches that may be split or differ in size.
+        It works like `accumulate`, for micro-batches that may be split or differ in size. When the context ends, it
+        combines the ranks' gradients.
 
         Args:
             num_rows: The rows of each micro-batch. One that must stay whole counts as one row.
@@ -241,9 +242,9 @@ class DividedMicroBatches:
 
     def _require_equal_parts(self, total_rows: int) -> None:
         """Gives all ranks equal parts of a step with so many rows."""
-        self._num_passes = self._num_passes or total_rows
+        self._computed_rows = self._computed_rows or total_rows
         # A minimum as large as the batch gives equal local batches.
-        self.set_least_rows(total_rows, computed_rows=self._num_passes)
+        self.set_least_rows(total_rows, computed_rows=self._computed_rows)
 
     def _assign(
         self, num_rows: Sequence[int], row_sizes: Sequence[int], *, stays_whole: bool

@@ -25,9 +25,9 @@ class DividedPasses:
 
     All ranks run this in every step, after `policy.review` if there is a policy:
 
-        with step.accumulating(micro_batches, step_number) as slices:
+        with passes.accumulating(micro_batches, step_number) as slices:
             for row_slice in slices:
-                with step.computing(row_slice, seed) as logged:
+                with passes.computing(row_slice, seed) as logged:
                     logged.update(run_forward_and_backward(row_slice.inputs()))
 
     By default, the gradients leave during the last slice's backward pass.
@@ -71,7 +71,7 @@ class DividedPasses:
     ) -> Iterator[list[RowSlice]]:
         """Returns the context of a step's passes, which yields this rank's slices. It is collective.
 
-        At its end, the gradients are as DDP's last pass would leave those of the whole step.
+        At its end, the combiner runs. By default, `.grad` then holds the gradient of the whole step.
 
         Args:
             step_number: The number under which the step's logged values are merged.

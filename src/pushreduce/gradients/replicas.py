@@ -122,7 +122,8 @@ class Replicas:
                 values = (values if vectors[0].is_floating_point() else values.round()).to(vectors[0].dtype)
                 torch_private.foreach_copy_(vectors, list(values.split(list(map(len, vectors)))))
         # A cache may have grown on only one rank, and then cannot be copied.
-        if any(report.has_new_buffers for report in reports) and len({each.buffers for each in reports}) == 1:
+        have_same_layout = len({report.buffer_layout for report in reports}) == 1
+        if have_same_layout and any(report.has_new_buffers for report in reports):
             device = self._parameters[0].device
             broadcast_tensors(self._ranks, self.buffers.tensors(), f"buffers.{self._name}", device)
             self.buffers.accept()

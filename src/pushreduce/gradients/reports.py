@@ -19,11 +19,11 @@ _NUM_COUNTS = 5
 class Report(NamedTuple):
     """What a rank knows about a step once its passes have ended."""
 
-    batches: int
-    """A checksum of the batches."""
+    batch_checksum: int
+    """A checksum of the batches that the ranks have not compared yet."""
     has_new_parameters: int
     """Whether a pass has unfrozen a layer."""
-    buffers: int
+    buffer_layout: int
     """A checksum of the buffers' shapes."""
     has_new_buffers: int
     """Whether a buffer has changed since the last step."""

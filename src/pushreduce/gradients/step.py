@@ -45,7 +45,8 @@ class DividedStep:
     Some batches are computed both whole and in slices, to verify that the loss may be split by rows. If it may not, as
     with a contrastive loss or BatchNorm, the ranks get whole micro-batches of `accumulate`.
 
-    Create it on every rank, after `model.to(device)`. All ranks then have the model and the random states of rank 0.
+    Create it on every rank, after `model.to(device)`. All ranks then have the model of rank 0, and its
+    random states on the CPU.
 
     Example:
         ```python
@@ -97,7 +98,8 @@ class DividedStep:
         """Whether this rank's last step has raised an error, which the script may have caught."""
         self._epochs = Epochs(model, self._synchroniser)
         if self._synchroniser is not None and (ranks := self._synchroniser.communicator).size > 1:
-            self._passes = DividedPasses(DividedMicroBatches(combiner_of(self._synchroniser), 1), owners=[])
+            divider = DividedMicroBatches(combiner_of(self._synchroniser), batch_size=1)
+            self._passes = DividedPasses(divider, owners=[])
             if ranks.is_real:  # Simulated ranks share the generators of their process.
                 generators = Generators()
                 generators.set_state(ranks.allgather(generators.state() if ranks.rank == 0 else None)[0])
@@ -224,7 +226,9 @@ class DividedStep:
         is_new_function = code not in self._policies
         if is_new_function:  # What a check has shown about one function says nothing about another.
             divider.count_rows(len(batches))
-            self._policies[code] = SplitPolicy(divider, Layout(), None, [], _HOW_TO_ACCUMULATE)
+            self._policies[code] = SplitPolicy(
+                divider, Layout(), known=None, owners=[], accumulation_option=_HOW_TO_ACCUMULATE
+            )
         passes.policy = self._policies[code]
         passes.policy.review(
             batches,
@@ -234,6 +238,7 @@ class DividedStep:
             is_last=False,
         )
         loss = self._run_slices(passes, batches, run)
+        # If the checksums beside the gradients show that the ranks' batches differ, the step is computed again.
         if (of_rank_0 := passes.take_back(batches)) is not None:
             loss = self._run_slices(passes, of_rank_0, run)
         # Metrics cost a collective call. A rank without rows learns from the first whether the function has any.
@@ -250,12 +255,13 @@ class DividedStep:
     def _run_slices(
         self, passes: DividedPasses, batches: list[Any], run: Callable[[Any], Loss]
     ) -> torch.Tensor:
-        """Runs this rank's passes, and returns the loss of all ranks' passes."""
+        """Runs this rank's passes, combines the ranks' gradients, and returns the loss of all their passes."""
         divider = passes.divider
         device = divider.combiner.device
         number = self._epochs.num_backward_calls
         is_repeated = divider.is_repeated_everywhere
-        # With this factor, the mean of the ranks' sums is the step's loss. Of equal steps, that of rank 0 counts.
+        # With this factor, the mean of the ranks' sums is the step's loss. If every rank computes the whole step, only
+        # rank 0's loss counts.
         factor = 0 if is_repeated and divider.ranks.rank > 0 else divider.ranks.size
         own = torch.zeros(1, device=device)
         with passes.accumulating(batches, number, may_edit_before_update=True) as row_slices:
@@ -270,6 +276,7 @@ class DividedStep:
                 if weight := factor * (row_slice.weight_in(reduction) if reduction else row_slice.weight):
                     own += weight * _by_name(result)[_LOSS].to(device)
             receive = divider.combiner.mean_async(own)
+        # Leaving the context has combined the gradients, beside which the loss has travelled.
         return receive()[0]
 
 

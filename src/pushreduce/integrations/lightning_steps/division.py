@@ -101,7 +101,7 @@ class Division:
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         self._owners = [*trainer.callbacks, *schedulers]
         """The objects besides the module whose attributes a pass might change."""
-        self._step = DividedPasses(self.divider, self._owners)
+        self._passes = DividedPasses(self.divider, self._owners)
         self._begin_policy()
         self._recorder = Recorder(package, trainer)
         self._num_steps = 0
@@ -124,7 +124,7 @@ class Division:
         # Until the policy splits micro-batches, the divider counts each of them as one row.
         self.divider.count_rows(self._accumulation)
         # No loss of a Lightning module is known in advance, so only checks can show that it may be split.
-        self._policy = self._step.policy = SplitPolicy(
+        self._policy = self._passes.policy = SplitPolicy(
             self.divider,
             Layout(),
             known=None,
@@ -179,7 +179,7 @@ class Division:
         inputs = [micro_batch.inputs for micro_batch in micro_batches]
         # The calls that were skipped for the earlier micro-batches come after all passes.
         before_update = [*_READERS_OF_GRADIENTS, "optimizer_step", *_BETWEEN_PASSES * (len(inputs) > 1)]
-        with self._step.accumulating(
+        with self._passes.accumulating(
             inputs,
             self._num_steps,
             may_edit_after_pass=any(map(self._has_own_hook, _AFTER_EACH_PASS)),
@@ -191,7 +191,7 @@ class Division:
             scale_gradients(list(self._module.parameters()), self.divider.own_share)
             for row_slice in row_slices:
                 self._run_slice(micro_batches[row_slice.number], row_slice)
-        if of_rank_0 := self._step.take_back(inputs):
+        if of_rank_0 := self._passes.take_back(inputs):
             moved = self._package.module("utilities").move_data_to_device(of_rank_0, self._module.device)
             return self.compute(list(map(MicroBatch.with_inputs, micro_batches, moved, strict=True)))
         self._note_hooks()
@@ -237,7 +237,7 @@ class Division:
     def _merge(self) -> dict[MicroBatchId, Record]:
         """Returns all ranks' records since the last merge, as one for each micro-batch. It is collective."""
         self._has_unmerged = False
-        return self._step.logged.merge()
+        return self._passes.logged.merge()
 
     def _deliver_late(self, records: Sequence[Record]) -> None:
         """Delivers records of earlier steps, and reports the delay unless all of them are empty."""
@@ -266,7 +266,7 @@ class Division:
         step_number = self._trainer.global_step
         with (
             with_own_generators(self._module.device, step_number, row_slice),
-            self._step.computing(row_slice, torch.initial_seed(), step_number) as record,
+            self._passes.computing(row_slice, torch.initial_seed(), step_number) as record,
         ):
             record.update(self._run_pass(micro_batch, row_slice.inputs()))
 
@@ -302,7 +302,7 @@ class Division:
         # Clipping by norm needs no report, because it is applied to the gradient that the update uses.
         if self._trainer.gradient_clip_val and self._trainer.gradient_clip_algorithm == "value":
             before_update.append("clipping by value")
-        self._step.note_hooks(
+        self._passes.note_hooks(
             between_passes=list(filter(self._has_own_hook, _BETWEEN_PASSES))
             if self._accumulation > 1
             else (),

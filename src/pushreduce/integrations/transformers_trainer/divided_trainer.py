@@ -192,7 +192,7 @@ class DividedTrainer:
         return DividedMicroBatches(combiner_of(self._holder.synchroniser), self._job_accumulation)
 
     @cached_property
-    def _step(self) -> DividedPasses:
+    def _passes(self) -> DividedPasses:
         """This rank's share of the steps. `_divider` exists only once the loop has made its optimizer."""
         merged = merged_attributes(self._trainer)
         may_communicate = self._is_aware and not self._has_known_loss
@@ -201,7 +201,7 @@ class DividedTrainer:
     @cached_property
     def _logs(self) -> PassLogs:
         """Replays on this rank what the passes of all ranks have logged."""
-        return PassLogs(self._trainer, self._step)
+        return PassLogs(self._trainer, self._passes)
 
     # -- drawing the micro-batches of one process ------------------------------------------------------------------
 
@@ -435,7 +435,7 @@ class DividedTrainer:
         if isinstance(mean, MeanGradient) and (successor := successor_of(mean)) is not None:
             self._logs.merge()
             self._holder.continue_with(successor)
-            del self._divider, self._step, self._logs  # They are built again for the successor.
+            del self._divider, self._passes, self._logs  # They are built again for the successor.
 
     def _compute(self, training_step: Callable[..., Any]) -> list[torch.Tensor]:
         """Runs this rank's passes of the collected micro-batches, and returns their weighted losses.
@@ -449,7 +449,7 @@ class DividedTrainer:
         losses = []
         inputs = [micro_batch.inputs for micro_batch in self._collected]
         short = [number for number, micro_batch in enumerate(self._collected) if micro_batch.may_be_short]
-        with self._step.accumulating(
+        with self._passes.accumulating(
             inputs,
             state.global_step,
             short=short,
@@ -463,7 +463,7 @@ class DividedTrainer:
                     if self._is_aware
                     else row_slice.number == len(self._collected) - 1
                 )
-                with self._step.computing(row_slice, self._trainer.args.seed, state.global_step) as logged:
+                with self._passes.computing(row_slice, self._trainer.args.seed, state.global_step) as logged:
                     loss, values = self._run_pass(training_step, self._sliced(row_slice), is_last=is_last)
                     logged.update(values)
                 # An equivalence check may have found that the returned losses combine in another way than the
@@ -513,7 +513,7 @@ class DividedTrainer:
             divider.notices.note_difference(
                 "the loss gathers values from several micro-batches, as under DDP"
             )
-        self._step.note_hooks(
+        self._passes.note_hooks(
             between_passes=self._own_callbacks("on_substep_end") if len(self._collected) > 1 else (),
             before_update=self._own_callbacks("on_pre_optimizer_step"),
         )
@@ -579,7 +579,7 @@ class DividedTrainer:
     @property
     def unmerged_tokens(self) -> float:
         """The tokens of this rank's passes that TRL's running total does not include yet."""
-        return self._step.logged.own_sums[NUM_TOKENS] if self._num_ranks > 1 else 0.0
+        return self._passes.logged.own_sums[NUM_TOKENS] if self._num_ranks > 1 else 0.0
 
     def _log_unmergeable(self, logs: dict[str, Any]) -> None:
         """Logs those values of a pass that the ranks cannot merge, such as images."""

@@ -135,10 +135,10 @@ class PassLogs:
     In each step, every rank calls `begin_step` before its passes, and `merge_if_due` after them.
     """
 
-    def __init__(self, trainer: Trainer, step: DividedPasses) -> None:
+    def __init__(self, trainer: Trainer, passes: DividedPasses) -> None:
         self._trainer = trainer
-        self._divider = step.divider
-        self._values = step.logged
+        self._divider = passes.divider
+        self._values = passes.logged
         self._epoch_by_step: dict[int, float] = {}
         """The trainer's epoch at each step whose values have not been merged yet."""
         self._merges_every_step = True

@@ -136,11 +136,11 @@ class UnawareTrainer(DividedTrainer):
         """Decides whether the step's micro-batches are split, after any due check, and then computes its slices."""
         trainer = self._trainer
         micro_batches = [micro_batch.inputs for micro_batch in self._collected]
-        if self._step.policy is None:
+        if self._passes.policy is None:
             known = known_split(trainer, micro_batches[0])
             self._is_listed = known is not None
             layout = layout_of(trainer, micro_batches[0])
-            self._step.policy = SplitPolicy(
+            self._passes.policy = SplitPolicy(
                 self._divider, layout, known, [trainer], "gradient_accumulation_steps"
             )
 
@@ -154,7 +154,7 @@ class UnawareTrainer(DividedTrainer):
             return {LOSS: loss, **values}
 
         step_number = trainer.state.global_step + 1
-        self._step.policy.review(
+        self._passes.policy.review(
             micro_batches,
             try_pass,
             global_step=step_number,
@@ -162,7 +162,7 @@ class UnawareTrainer(DividedTrainer):
             is_last=step_number == trainer.state.max_steps,
         )
         losses = super()._compute(training_step)
-        if of_rank_0 := self._step.take_back([tuple(micro_batch) for micro_batch in self._collected]):
+        if of_rank_0 := self._passes.take_back([tuple(micro_batch) for micro_batch in self._collected]):
             self._collected = list(map(MicroBatch._make, of_rank_0))
             return super()._compute(training_step)
         return losses
