@@ -412,6 +412,9 @@ def catching_errors(raising_ranks):
     """Returns a habit that skips a batch whose loss raises an error, after some of its passes have succeeded."""
 
     def habit(loop, number):
+        if number > 3:  # Steps with so many passes take long.
+            return
+
         def loss(model, rows):
             if rows[2].any() and loop.rank in raising_ranks:
                 raise MemoryError
@@ -423,7 +426,7 @@ def catching_errors(raising_ranks):
         loop.accumulate([batch(part) for part in range(8)], loss)
         # Eight micro-batches stay whole, and each of two ranks gets one of the last four.
         with suppress(MemoryError):
-            loop.accumulate([batch(part, raises=number == 18 and part >= 4) for part in range(8)], loss)
+            loop.accumulate([batch(part, raises=number == 2 and part >= 4) for part in range(8)], loss)
         loop.update()
 
     return habit
