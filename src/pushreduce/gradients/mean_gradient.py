@@ -48,7 +48,7 @@ from pushreduce.optimizer.guards.rank_local import refuse_outside
 from pushreduce.optimizer.resuming import plain_optimizer
 from pushreduce.optimizer.resuming.part import notice_of_other
 from pushreduce.optimizer.resuming.saved_state import own_state_in
-from pushreduce.optimizer.same_model import compare_code, compare_tensors
+from pushreduce.optimizer.same_model import compare_code, compare_tensors, describe_tensors
 from pushreduce.overrides import overriding
 from pushreduce.settings.format_version import check_format
 from pushreduce.uncompiled import uncompiled
@@ -109,7 +109,9 @@ class MeanGradient(Combiner):
             compare_code(self.coordinator, model, "DividedStep()")
             refuse_sharded(model, optimizer)
             ddp.keep_wrappers_passive(model)
-            compare_tensors(self.coordinator, model, optimizer)
+            compare_tensors(
+                communicator, communicator.allgather(describe_tensors(model, optimizer)), optimizer
+            )
             self._trained = TrainedParameters(model, optimizer)
             self._replicas = Replicas(communicator, model, optimizer, self.parameters, str(self.number))
         self.device_timer = DeviceTimer(self.stats, self.device) if self.device.type == "cuda" else None

@@ -101,8 +101,7 @@ class DividedStep:
             divider = DividedMicroBatches(combiner_of(self._synchroniser), batch_size=1)
             self._passes = DividedPasses(divider, owners=[])
             if ranks.is_real:  # Simulated ranks share the generators of their process.
-                generators = Generators()
-                generators.set_state(ranks.allgather(generators.state() if ranks.rank == 0 else None)[0])
+                _share_generators(ranks, divider.combiner.device)
         self._seed = torch.initial_seed()
 
     def backward(
@@ -137,6 +136,8 @@ class DividedStep:
         """
         if not (batches := list(micro_batches)):
             raise UsageError("accumulate() got no micro-batches: pass at least one")
+        if self._synchroniser is not None and self._synchroniser.is_closed:
+            raise UsageError("this step has been closed: make another DividedStep")
         run = partial(_run_pass, loss_of, scaler)
         if self._passes is None:
             self._epochs.count_backward()
@@ -183,6 +184,14 @@ class DividedStep:
                 has `state_dict` and `load_state_dict`, or is a dictionary of plain values, which is updated in place.
         """
         return self._epochs.iterate(loader, count, keep)
+
+    def close(self) -> None:
+        """Releases the step's memory and its hooks on the model. All ranks must call it.
+
+        You need it only if the process goes on to train other models. A `DistributedOptimizer` has its own `close`.
+        """
+        if isinstance(self._synchroniser, MeanGradient):
+            self._synchroniser.close()
 
     def state_dict(self) -> dict[str, Any]:
         """Returns what rounding has left of this rank's gradients. Only an exact resumption needs it."""
@@ -307,6 +316,16 @@ def _synchroniser_for(
         communicator, lambda: CombinedOptimizer(optimizer) if isinstance(optimizer, Sequence) else optimizer
     )
     return MeanGradient(model, plain, communicator, chosen)
+
+
+def _share_generators(ranks: Communicator, device: torch.device) -> None:
+    """Gives all ranks the random states of rank 0, so that their loaders shuffle alike. It is collective."""
+    generators = Generators()
+    own = generators.state(), torch.cuda.get_rng_state(device).tolist() if device.type == "cuda" else None
+    of_cpu, of_gpu = ranks.allgather(own if ranks.rank == 0 else None)[0]
+    generators.set_state(of_cpu)
+    if of_gpu is not None and device.type == "cuda":
+        torch.cuda.set_rng_state(torch.tensor(of_gpu, dtype=torch.uint8, device="cpu"), device)
 
 
 def _run_pass(loss_of: Callable[[Any], Loss], scaler: torch.amp.GradScaler | None, rows: Any) -> Loss:

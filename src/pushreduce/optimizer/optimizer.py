@@ -48,7 +48,7 @@ from pushreduce.optimizer.keywords import (
 )
 from pushreduce.optimizer.resuming import plain_optimizer
 from pushreduce.optimizer.resuming.part import STATE_KEY, StateKeeper, is_own, keeping_own, outline_of, split
-from pushreduce.optimizer.same_model import compare_code, compare_tensors
+from pushreduce.optimizer.same_model import compare_code, compare_tensors, describe_tensors
 from pushreduce.uncompiled import uncompiled, uncompiled_context
 
 
@@ -153,7 +153,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             joining.close_earlier_in_notebook(coordinator)
         is_automatic = algorithm in algorithms.SELF_CHOOSING
 
-        def check_arguments() -> tuple[Any, tuple[Any, ...]]:
+        def check_arguments() -> tuple[tuple[bytes, bool], Any, tuple[Any, ...]]:
             """Checks the arguments, and returns what the ranks compare."""
             if any(isinstance(part, DistributedOptimizer) for part in parts_of(wrapped)):
                 raise ValueError(
@@ -174,18 +174,18 @@ class DistributedOptimizer(torch.optim.Optimizer):
             pace = "equal" if divide_batches and join is None else settings.get("pace", "equal")
             own_settings = {**settings, "pace": pace} if is_automatic else settings_of(algorithm, settings)
             others = (algorithm, worker, seed, max_grad_norm, skip_non_finite, join, divide_batches)
-            return own_settings, others
+            return describe_tensors(model, wrapped), own_settings, others
 
         loaded = plain_optimizer.take_waiting(wrapped)
         facts = agree(ranks, lambda: (*check_arguments(), outline_of(loaded), is_own(loaded, ranks)))
-        settings_by_rank, others_by_rank, outlines, are_own = zip(*facts, strict=True)
+        tensors_by_rank, settings_by_rank, others_by_rank, outlines, are_own = zip(*facts, strict=True)
         arguments_by_rank = list(zip(settings_by_rank, others_by_rank, strict=True))
         if any(of_rank != arguments_by_rank[0] for of_rank in arguments_by_rank):
             raise UsageError(
                 "DistributedOptimizer's arguments differ between ranks: pass the same on all ranks"
             )
         agreed_settings = settings_by_rank[0]
-        compare_tensors(coordinator, model, wrapped)
+        compare_tensors(ranks, tensors_by_rank, wrapped)
         # Torch's constructor sets up the hooks. It also assigns groups, state and defaults, which this placeholder
         # absorbs.
         self.wrapped = cast(torch.optim.Optimizer, SimpleNamespace())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 
 import torch
 from torch import nn
@@ -10,6 +11,7 @@ from torch import nn
 from pushreduce.algorithms.base.rank_local import keep_unmatched_local, unsaved_buffers
 from pushreduce.algorithms.components.combined_optimizer import parameters_of
 from pushreduce.algorithms.worker.coordinator import Coordinator
+from pushreduce.communication.interface.communicator import Communicator
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.communication.runtime.devices.assigned_gpu import refuse_accidental_sharing
 from pushreduce.optimizer import trainers
@@ -27,12 +29,17 @@ def compare_code(coordinator: Coordinator, model: nn.Module, call: str) -> None:
     keep_unmatched_local(model, coordinator.all_gather_object(call, unsaved_buffers(model)))
 
 
-def compare_tensors(coordinator: Coordinator, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    """Raises UsageError on all ranks if their tensors differ in shape, type or kind of device. It is collective."""
-    ranks = coordinator.communicator
+def describe_tensors(model: nn.Module, optimizer: torch.optim.Optimizer) -> tuple[bytes, bool]:
+    """Returns a digest of the tensors' shapes and types, and whether they are on a GPU."""
     layout = hashlib.sha256(repr(layout_of(model, optimizer)).encode()).digest()
-    is_on_gpu = any(parameter.device.type != "cpu" for parameter in parameters_of(optimizer))
-    layouts, are_on_gpu = zip(*ranks.allgather((layout, is_on_gpu)), strict=True)
+    return layout, any(parameter.device.type != "cpu" for parameter in parameters_of(optimizer))
+
+
+def compare_tensors(
+    ranks: Communicator, descriptions: Sequence[tuple[bytes, bool]], optimizer: torch.optim.Optimizer
+) -> None:
+    """Raises UsageError on all ranks if their results of `describe_tensors` do not fit together. It is collective."""
+    layouts, are_on_gpu = zip(*descriptions, strict=True)
     are_mixed = any(are_on_gpu) and not all(are_on_gpu)
     if are_mixed and not ranks.can_mix_devices:
         raise UsageError(

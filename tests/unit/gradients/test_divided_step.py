@@ -1,5 +1,7 @@
 """A plain loop with `DividedStep` ends with the weights of the same loop on one machine, whatever its habits."""
 
+import gc
+import weakref
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 
@@ -110,7 +112,7 @@ def together(habit, build=new_model, num_ranks=3, wrap=lambda optimizer, *_: opt
             optimizer.finish()
             optimizer.close()
         else:
-            step._synchroniser.close()
+            step.close()
         return loop
 
     return SimulatedCluster(num_ranks).run(body)
@@ -380,7 +382,7 @@ def test_sparse_adam_gets_sparse_gradients():
             optimizer.step()
             optimizer.zero_grad()
         if ranks:
-            step._synchroniser.close()
+            step.close()
         return model.weight.detach()
 
     with pytest.warns(UserWarning, match="averaged as dense"):
@@ -486,6 +488,16 @@ def test_ranks_with_a_shard_each_are_refused():
         together(lambda loop, number: plain(loop, 3 * number + loop.rank))
 
 
+def test_a_closed_step_lets_its_model_go_and_takes_no_further_batch():
+    loop, _ = together(plain, num_ranks=2)
+    with pytest.raises(UsageError, match="closed"):
+        plain(loop, 0)
+    model = weakref.ref(loop.model)
+    del loop
+    gc.collect()
+    assert model() is None
+
+
 def test_a_loss_for_each_row_is_refused():
     def habit(loop, number):
         loop.backward(
@@ -522,7 +534,7 @@ def test_the_residuals_of_a_stored_optimizer_state_reach_the_step():
         step = DividedStep(model, optimizer, compression="4bit", communicator=ranks)
         step._synchroniser.begin_step()
         residuals = step.state_dict()["rests"]
-        step._synchroniser.close()
+        step.close()
         return residuals, state["pushreduce"]["own"]["rests"]
 
     for residuals, stored in SimulatedCluster(2).run(body):

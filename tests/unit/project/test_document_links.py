@@ -101,10 +101,10 @@ def docstrings(path: Path) -> list[str]:
     return [ast.get_docstring(node) or "" for node in nodes if isinstance(node, kinds)]
 
 
-def test_the_readme_has_the_published_accuracies_of_table_1() -> None:
+def test_the_experiments_page_has_the_published_accuracies_of_table_1() -> None:
     table = analyse.accuracies(analyse.read_results(analyse.FOLDER / "longer"))
     assert "| 32 |" in table
-    assert table in (ROOT / "README.md").read_text()
+    assert table in (analyse.FOLDER / "README.md").read_text()
 
 
 @pytest.mark.parametrize(
@@ -115,13 +115,6 @@ def test_the_readme_has_the_published_accuracies_of_table_1() -> None:
         ("README.md", "float16 hook reached {:.2f}", SMALL_GPT, "DDP with float16 |", "Speed-up"),
         ("README.md", "and PowerSGD {:.2f} at", SMALL_GPT, "DDP with PowerSGD of rank 8", "Speed-up"),
         ("README.md", "hosts with {:.0f} Mbit/s", RATIO, "This job", "Link"),
-        (
-            "README.md",
-            "reached {:.1f} %",
-            "many_ranks/real_ranks.md",
-            "LASGD | `horovodrun` | 128 | 1",
-            "Top-1",
-        ),
     ],
 )
 def test_a_headline_figure_is_the_published_one(page, sentence, table, row, column) -> None:

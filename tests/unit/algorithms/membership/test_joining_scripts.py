@@ -53,7 +53,7 @@ def train_epoch(model, optimizer, sampler, clock):
 
 def test_a_late_host_skips_the_past_epochs_and_gets_the_weights_and_the_buffers(on_hosts):
     def script(communicator, network):
-        network.sleep(12.0 * (network.label == "c"))  # The others may take several seconds to meet.
+        network.sleep(8.0 * (network.label == "c"))
         model, optimizer = wrap(communicator)
         sampler, used = SharedBatchSampler(DATA, 8, optimizer, epochs=8), []
         for epoch in range(8):
