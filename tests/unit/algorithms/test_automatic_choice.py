@@ -141,11 +141,11 @@ def test_slower_links_get_lossier_candidates(family):
     assert re.search(r"waits [67]\d % of the time", hopeless.reason)
 
 
-@pytest.mark.slow_except("4-True")
-@pytest.mark.parametrize(("num_hosts", "is_validated"), [(4, True), (9, False)])
-def test_the_reason_names_the_limit_of_what_was_tried(num_hosts, is_validated):
+@pytest.mark.slow_except("4-False")
+@pytest.mark.parametrize(("num_hosts", "are_many"), [(4, False), (9, True)])
+def test_the_reason_warns_of_many_workers(num_hosts, are_many):
     reason = choice_of(OPTIMIZERS["adam"], 2.5, num_hosts=num_hosts).reason
-    assert ("at most 8 workers" not in reason) == is_validated
+    assert ("many workers" in reason) == are_many
 
 
 @pytest.mark.parametrize(("link_bits", "bits"), [(20, 16), slow(10, 8), (5, 4), slow(4, 3)])

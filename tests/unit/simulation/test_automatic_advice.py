@@ -1,4 +1,4 @@
-"""Tests that the plan recommends only all-reduce SGD and the validated settings."""
+"""Tests that the plan recommends only all-reduce SGD and the settings of `streaming`."""
 
 from dataclasses import replace
 

@@ -17,7 +17,8 @@ from pushreduce.algorithms.auto.speeds import EQUAL
 from pushreduce.algorithms.base.shares import StepTime
 from pushreduce.communication.runtime.job import job_facts
 
-_MAX_TRIED_WORKERS = 8
+_MANY_WORKERS = 8
+"""The number of workers above which the reason for local steps also asks the user to check the loss."""
 _MAX_BLOCKED_SHARE = 0.1
 """Communication counts as hidden if the workers wait for at most this share of their time."""
 COMPARED_FEATURES = (
@@ -61,10 +62,8 @@ def reason_for_streaming(option: Streaming, facts: Facts) -> str:
             ". Each rank takes whole batches, because parts would not keep it busy. The weights then get fewer "
             "updates than on one machine"
         )
-    if facts.num_workers > _MAX_TRIED_WORKERS:
-        because += (
-            f". Local steps have been tried on at most {_MAX_TRIED_WORKERS} workers, so check your loss"
-        )
+    if facts.num_workers > _MANY_WORKERS:
+        because += ". With so many workers, local steps are more likely to raise the loss, so check it"
     if facts.obstacle_to_hosts:
         because += (
             f". There is one worker per rank instead of one per host, because {facts.obstacle_to_hosts}"

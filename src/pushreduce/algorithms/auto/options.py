@@ -39,7 +39,7 @@ _HEADROOM = 1.05
 _HEADROOM_OF_UNEVEN_STEPS = 1.2
 """The headroom if the steps differ in length. It is larger, because a short step must hide its average too."""
 _MAX_PERIOD = 24
-"""The longest period with which local steps have been validated."""
+"""The longest period. Beyond it, the steps wait for the link, because the workers drift apart between two averages."""
 _MIN_FRAGMENTS = 3
 """The fewest fragments, if the period allows that many. The one in flight takes three times its size in memory."""
 _DELAY_WORTH_2_BITS = 0.7

@@ -77,15 +77,15 @@ def report_plan(
     )
     if accuracies.is_skewed:
         recommendation = (
-            f"- Use PyTorch DDP or {baseline().options}, because no other setting has been validated with non-IID data "
-            "on more than one task. The tables show which ones may be worth a trial.\n"
+            f"- Use PyTorch DDP or {baseline().options}, because the others may lose accuracy with non-IID data, which "
+            "has been measured on at most one task. The tables show which ones may be worth a trial.\n"
         )
     else:
         recommendation = "".join(f"- {advice}\n" for advice in describe_choices(choices, predictions))
     if compressions:
         recommendation += (
-            f"- The rows with {listed(list(compressions), 'and')} show only the speed. The plan recommends no "
-            "setting that has not been validated, so compare with --compression none on your own model.\n"
+            f"- The rows with {listed(list(compressions), 'and')} show only the speed. The plan has no "
+            "accuracy for them, so compare with --compression none on your own model.\n"
         )
     text = f"{title}\n\n{to_markdown(predictions, accuracies)}\nRecommendation\n\n{recommendation}"
     print(text)
@@ -112,7 +112,10 @@ def describe_choices(choices: Mapping[int, Candidate], predictions: Sequence[Pre
 
 
 def _gain_beyond_the_rule(candidates: Sequence[Candidate], of_variant: Mapping[Variant, Prediction]) -> str:
-    """Names a validated setting that is clearly faster although the rule, which ignores slow ranks, sees no need."""
+    """Names a setting of `streaming` that is clearly faster, although the rule sees no need for it.
+
+    The rule ignores that step times vary, whereas the predictions include that.
+    """
     for candidate in candidates:
         if (other := of_variant.get(variant_of(candidate))) and other.speed_up.value >= _CLEAR_SPEED_UP:
             return (
@@ -129,7 +132,7 @@ def paragraph_about(first: int, chosen: Prediction, reference: Prediction) -> st
     ranks = f"{first} ranks" if first == last else f"{first} to {last} ranks"
     if chosen is reference:
         return (
-            f"{ranks}: use PyTorch DDP or {reference.variant.options}, because no validated setting saves enough "
+            f"{ranks}: use PyTorch DDP or {reference.variant.options}, because streaming would not save enough "
             f"time on this link. With {last} ranks, {name} waits {waiting(reference)} per iteration."
         )
     return (

@@ -13,5 +13,5 @@
 | `agent` | What a host does, from its start to its exit |
 | `under_launcher` | `--ddp` as one rank of another launcher, without an agent |
 
-The code that runs inside the script's processes is in `run/trainers` and `integrations/ddp`.
+The code that runs inside the script's processes is in `run/trainers` and `run/ddp`.
 """
