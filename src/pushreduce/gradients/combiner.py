@@ -89,8 +89,11 @@ class Combiner(ABC):
         """
 
     @abstractmethod
-    def mean_async(self, value: torch.Tensor) -> Callable[[], torch.Tensor]:
-        """Starts to average a small tensor over the ranks. The result returns the mean, once `combine` has run."""
+    def mean_async(self, loss: torch.Tensor, *, has_changed: bool) -> Callable[[], tuple[torch.Tensor, bool]]:
+        """Starts to average a loss of shape [1] over the ranks.
+
+        Once `combine` has run, the result returns the mean, and whether the loss `has_changed` its form on any rank.
+        """
 
     @abstractmethod
     def stop_sending(self) -> None:

@@ -100,6 +100,8 @@ class MeanGradient(Combiner):
         self._buckets: GradientBuckets | None = None
         self._sender: GradientSender
         self._hooks: list[RemovableHandle] = []
+        self._has_new_loss = False
+        """See `mean_async`. After `combine`, it holds for all ranks."""
         self._weight: float | None = None
         """The weight with which gradients leave, during the last pass."""
         self._is_in_step = self._is_in_consensus = False
@@ -216,6 +218,7 @@ class MeanGradient(Combiner):
             means = self._sender.receive(_WAIT)
             self._replicas.share_buffers(reports)
         assert self._buckets is not None
+        self._has_new_loss = any(report.has_new_loss for report in reports)
         have_same_batches = len({report.batch_checksum for report in reports}) == 1
         have_unfrozen = any(report.has_new_parameters for report in reports)
         if not have_same_batches or have_unfrozen or any(report.must_resend for report in reports):
@@ -240,6 +243,7 @@ class MeanGradient(Combiner):
             has_new_parameters=self._trained.have_changed(),
             buffer_layout=buffers.layout(),
             has_new_buffers=buffers.have_changed(),
+            has_new_loss=self._has_new_loss,
             must_resend=self._sender.changed() is not None,
             learning_rates=[rate_of(group) for group in groups],
             has_gradient=[parameter.grad is not None for parameter in self.parameters],
@@ -272,14 +276,17 @@ class MeanGradient(Combiner):
         if factor != 1 and gradients:
             torch_private.foreach_mul_(gradients, factor)
 
-    def mean_async(self, value: torch.Tensor) -> Callable[[], torch.Tensor]:
-        handle = self.communicator.average_async(value, f"value.{self.number}")
+    def mean_async(self, loss: torch.Tensor, *, has_changed: bool) -> Callable[[], tuple[torch.Tensor, bool]]:
+        handle = self.communicator.average_async(loss, f"loss.{self.number}")
+        self._has_new_loss = (
+            has_changed  # It travels in the report, which can be read without waiting for a GPU.
+        )
 
-        def wait() -> torch.Tensor:
+        def wait() -> tuple[torch.Tensor, bool]:
             with self._timed("blocked_seconds"):
                 if self.works_alone:  # No reports have shown that all ranks are in this step.
                     self._wait_for_ranks(handle.done)
-                return handle.wait()
+                return handle.wait(), self._has_new_loss
 
         return wait
 

@@ -207,9 +207,15 @@ class OwnGradients(DividedScript, Combiner):
         self._ensure_gradients()
         return True
 
-    def mean_async(self, value: torch.Tensor) -> Callable[[], torch.Tensor]:
-        # An average would wait behind the algorithm's messages, which a collective call does not.
-        return lambda: process.mean(value, communicator=self.ranks)
+    def mean_async(self, loss: torch.Tensor, *, has_changed: bool) -> Callable[[], tuple[torch.Tensor, bool]]:
+        def wait() -> tuple[torch.Tensor, bool]:
+            # An average would wait behind the algorithm's messages, which a collective call does not.
+            means = process.mean(
+                torch.cat([loss, torch.full_like(loss, has_changed)]), communicator=self.ranks
+            )
+            return means[:1], bool(means[1])
+
+        return wait
 
     def stop_sending(self) -> None:
         """Lets the algorithm go on, but without a further choice, because no choice could save time."""

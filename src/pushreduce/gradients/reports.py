@@ -12,7 +12,7 @@ from pushreduce.algorithms.worker.coordinator import Coordinator
 from pushreduce.algorithms.worker.direct import Arrival
 from pushreduce.communication.interface.handles import Handle
 
-_NUM_COUNTS = 5
+_NUM_COUNTS = 6
 """The number of fields at the start of a `Report` that are whole numbers below 2**32."""
 
 
@@ -27,6 +27,8 @@ class Report(NamedTuple):
     """A checksum of the buffers' shapes."""
     has_new_buffers: int
     """Whether a buffer has changed since the last step."""
+    has_new_loss: int
+    """Whether the loss has a form that no check has covered."""
     must_resend: int
     """Whether a gradient has grown after it had left, as one does that several re-entrant checkpoints share."""
     learning_rates: Sequence[float]

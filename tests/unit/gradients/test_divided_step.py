@@ -157,6 +157,26 @@ def second_loss_that_compares_rows(loop, number):
     loop.update()
 
 
+def gains_term_between_checks(loop, number):
+    def loss(model, rows):
+        return mean_loss(model, rows) + compared_rows(model, rows) if number >= 12 else mean_loss(model, rows)
+
+    loop.backward(batch_of(number), loss)
+    loop.update()
+
+
+def gains_term_that_can_be_split(loop, number):
+    def loss(model, rows):
+        return (
+            mean_loss(model, rows) + first_layers_only(model, rows)
+            if number % 7 == 6
+            else mean_loss(model, rows)
+        )
+
+    loop.backward(batch_of(number), loss)
+    loop.update()
+
+
 def clamps_after_accumulating(loop, number):
     loop.backward(batch_of(number))
     for parameter in loop.model.parameters():
@@ -270,6 +290,8 @@ HABITS = [
     contrastive,
     contrastive_micro_batches,
     second_loss_that_compares_rows,
+    gains_term_between_checks,
+    gains_term_that_can_be_split,
     clamps_after_accumulating,
     keeps_zeros,
     skips_by_loss,
@@ -476,6 +498,14 @@ def test_a_forecast_trains_on_request():
     reference = alone(plain)
     assert first.losses == second.losses
     torch.testing.assert_close(first.model.state_dict(), reference.model.state_dict(), rtol=0, atol=0.02)
+
+
+def test_a_forecast_also_notices_a_new_term(capfd):
+    first, _ = together(gains_term_between_checks, num_ranks=2, wrap=with_forecast)
+    torch.testing.assert_close(first.losses, alone(gains_term_between_checks).losses, rtol=0.02, atol=0)
+    said = capfd.readouterr().err
+    assert "cannot be split" in said
+    assert "inexact" not in said
 
 
 def test_a_named_algorithm_refuses_a_second_call_in_one_step():

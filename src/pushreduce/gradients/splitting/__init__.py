@@ -10,6 +10,7 @@ computing one micro-batch both ways.
 | `rows` | The rows of a micro-batch, and what can be counted in them |
 | `split` | The weights of a slice's gradient and of the values that it logs |
 | `equivalence_check` | The comparison of a micro-batch with its slices |
+| `loss_form` | Notices that a loop's loss has gained a term, which then needs a check |
 | `logged_values` | Merges what the ranks' passes have logged into the values of one machine |
 | `side_effects` | What passes do besides adding up gradients, which several hosts cannot repeat exactly |
 | `saved_state` | Finds and undoes the changes that a pass makes to buffers and attributes |

@@ -142,8 +142,17 @@ class SplitPolicy:
             is_due = is_scheduled or lacks_final_check
             if self.num_rows(inputs) > 1 and (is_due or self._uneven_counts(inputs)):
                 self._run_check(inputs, partial(run, number))
-        has_passed_in_this_step = self._last_passed_step == self._num_steps
-        self._has_split_unchecked |= self.split is not None and not has_passed_in_this_step
+        self._has_split_unchecked |= self.is_unchecked
+
+    @property
+    def is_unchecked(self) -> bool:
+        """Whether the present step splits its micro-batches, and relies on the check of an earlier step."""
+        return self.split is not None and self._last_passed_step < self._num_steps
+
+    def check_again(self) -> None:
+        """Makes the next `review` check, because the loss has changed. The steps so far had the loss of their check."""
+        self._next_check_step = self._num_steps
+        self._has_split_unchecked = False
 
     def num_rows(self, inputs: Any) -> int:
         """Returns the rows of a micro-batch that the ranks may divide. One that stays whole counts as one row."""
