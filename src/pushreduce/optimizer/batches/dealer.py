@@ -241,6 +241,9 @@ class PartsBySpeed(Dealer):
             self._vector_calls_at_start = self.worker.coordinator.num_vector_calls
         if (first_number := self.num_epochs * length) != self._first_number or not self.clock.num_steps:
             self.clock.begin_step()  # The time between two epochs must not count as a slow step.
+        if self._num_running == 1:
+            # No other iteration is running, so batches that the script has only looked at may be divided anew.
+            self.shares.num_drawn = first_number
         self._first_number = first_number
         return first_number
 
