@@ -50,6 +50,8 @@ TARGETS = (
     "torch:from_file",
     # A dealt part of a batch counts once it has had a pass. `run` also times DDP, and notices lone training.
     "torch.autograd:backward",
+    # A `DividedBatchSampler` must know which of the batches that a loader has prefetched the script has got.
+    "torch.utils.data:DataLoader.__iter__",
     # Under `run`: a script passes its local rank, but sees only its own GPU.
     "torch.cuda:set_device",
     # The algorithm must restart from loaded weights, or compare them. Torch's hooks would end up in pickled models.

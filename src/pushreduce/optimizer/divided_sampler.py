@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sized
+from collections import deque
+from collections.abc import Callable, Iterator, Sized
+from functools import partial
+from typing import Any
 
-from torch.utils.data import Sampler
+from torch.utils.data import DataLoader, Sampler
 
+from pushreduce import patches
 from pushreduce.algorithms.worker.membership.description import describe_samples
 from pushreduce.communication.interface.errors import UsageError
 from pushreduce.optimizer.batches.dealer import PartsBySpeed
+from pushreduce.optimizer.batches.loader import batch_sampler_of
 from pushreduce.optimizer.batches.parts import Part
 from pushreduce.optimizer.optimizer import DistributedOptimizer
 from pushreduce.optimizer.sampler import claim_optimizer, order_of_epoch
@@ -69,6 +74,9 @@ class DividedBatchSampler(Sampler[list[int]]):
         """The number of steps at the last call of `set_epoch`."""
         self.sizes: set[int] = set()
         """The sizes of the local batches that this rank has been given."""
+        self._begin = self._rows_for_script
+        """Begins an iteration. It is replaced while a loader with processes starts."""
+        patches.install("torch.utils.data:DataLoader.__iter__", _iterate_loader)
 
     @property
     def sampler(self) -> DividedBatchSampler:
@@ -84,7 +92,30 @@ class DividedBatchSampler(Sampler[list[int]]):
         return self._length
 
     def __iter__(self) -> Iterator[list[int]]:
-        yield from self._dealer.hand_out(self._parts())
+        return self._begin()
+
+    def _rows_for_script(self) -> Iterator[list[int]]:
+        return self._dealer.hand_out(self._parts())
+
+    def _batches_of(self, start_loader: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+        """Yields the batches of a loader that prefetches from this sampler, and hands out each part with its batch."""
+        drawn: deque[Part] = deque()  # The parts whose data the loader has yet to yield.
+
+        def rows_for_loader() -> Iterator[list[int]]:
+            for part, rows in self._parts():
+                drawn.append(part)
+                yield rows
+
+        def loaded_parts() -> Iterator[tuple[Part, Any]]:
+            self._begin = rows_for_loader
+            try:
+                batches = start_loader()
+            finally:
+                self._begin = self._rows_for_script
+            for batch in batches:
+                yield drawn.popleft(), batch
+
+        return self._dealer.hand_out(loaded_parts())
 
     def _parts(self) -> Iterator[tuple[Part, list[int]]]:
         dealer = self._dealer
@@ -99,3 +130,31 @@ class DividedBatchSampler(Sampler[list[int]]):
             part, rows = dealer.split(batch, dealer.divide(len(batch), first_number + index))
             self.sizes.add(len(rows))
             yield part, rows
+
+
+class _SizedIterator:
+    """An iterator that has a length, as that of a `DataLoader` has."""
+
+    def __init__(self, batches: Iterator[Any], length: int) -> None:
+        self._batches = batches
+        self._length = length
+
+    def __iter__(self) -> _SizedIterator:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._batches)
+
+    def __len__(self) -> int:
+        return self._length
+
+
+def _iterate_loader(original: Callable[..., Iterator[Any]], loader: DataLoader[Any]) -> Iterator[Any]:
+    """Replaces `DataLoader.__iter__`, so that a part counts when the script gets it, and not when it is prefetched.
+
+    The sampler could not tell that by itself, because prefetching looks to it like a script that skips batches.
+    """
+    sampler = batch_sampler_of(loader)
+    if not (isinstance(sampler, DividedBatchSampler) and loader.num_workers):
+        return original(loader)
+    return _SizedIterator(sampler._batches_of(partial(original, loader)), len(sampler))

@@ -331,6 +331,61 @@ def test_a_marked_sum_keeps_equal_parts_and_gives_the_weights_of_one_machine():
     torch.testing.assert_close(SimulatedCluster(2).run(body), [(expected, 8)] * 2, rtol=0, atol=1e-12)
 
 
+def loader_of(sampler, num_ahead, **keywords):
+    """Returns a loader whose process prefetches so many batches of row numbers."""
+    return DataLoader(
+        range(len(DATA)), batch_sampler=sampler, num_workers=1, prefetch_factor=num_ahead, **keywords
+    )
+
+
+@pytest.mark.parametrize(
+    ("num_rows", "num_skipped", "is_persistent"), [(87, 0, False), (81, 2, True), slow(87, 5, False)]
+)
+def test_a_marked_sum_is_scaled_for_the_batch_that_a_prefetching_loader_has_yielded(
+    num_rows, num_skipped, is_persistent
+):
+    """The last batch has unequal parts or is too small to divide. A resumed script skips the first batches."""
+
+    def body(ranks):
+        model, optimizer = wrap(ranks)
+        loader = sampler = DividedBatchSampler(DATA[:num_rows], 16, optimizer)
+        if ranks.size > 1:
+            loader = loader_of(sampler, 2 + ranks.rank, persistent_workers=is_persistent)
+        for rows in chain(islice(loader, num_skipped, None), loader):
+            optimizer.zero_grad()
+            outputs = model(DATA[rows])
+            (mark_loss(outputs.square().sum(), "sum") + outputs.mean()).backward()
+            optimizer.step(num_samples=len(rows))
+        optimizer.finish()
+        return model.state_dict()
+
+    (expected,) = SimulatedCluster(1).run(body)
+    torch.testing.assert_close(SimulatedCluster(2).run(body), [expected] * 2, rtol=0, atol=1e-12)
+
+
+def test_the_ranks_agree_on_their_parts_although_one_loader_prefetches_a_whole_epoch():
+    def body(ranks):
+        model, optimizer = wrap(ranks)
+        sampler, used = DividedBatchSampler(DATA[:64], 16, optimizer), []
+        loader = loader_of(sampler, 8, persistent_workers=True) if ranks.rank else sampler
+        if ranks.rank:
+            assert len(iter(loader)) == 4
+        for _ in range(3):
+            used.append([])
+            for rows in loader:
+                model(DATA[rows]).mean().backward()
+                ranks.clock.sleep((1, 3)[ranks.rank] * len(rows) / 16)
+                optimizer.step(num_samples=len(rows))
+                used[-1] += map(int, rows)
+        optimizer.finish()
+        return used
+
+    first, second = SimulatedCluster(2).run(body)
+    for own, other in zip(first, second, strict=True):
+        assert sorted(own + other) == list(range(64))
+    assert len(first[-1]) == 48
+
+
 def test_a_rank_without_gradients_clips_the_mean_as_the_others_do():
     def body(ranks):
         model, optimizer = wrap(ranks)

@@ -116,6 +116,9 @@ def mark_loss(loss: torch.Tensor, divisor: float | torch.Tensor | Literal["sum"]
     mean, but a sum over 8 rows of 32 is four times too small. Marking it as a sum multiplies its gradient by four.
     A `DividedStep` needs no marks.
 
+    The factor is that of the latest batch that the script has got from its loader. The `DataLoader` may prefetch. A
+    script that fetches ahead by itself needs `drop_last=True`, because a short last batch may have another factor.
+
     Example:
         ```python
         loss = cross_entropy(model(inputs), targets, reduction="sum")
