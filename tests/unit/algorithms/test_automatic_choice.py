@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from pushreduce.algorithms.auto.candidates import ALL_REDUCE, streaming
+from pushreduce.algorithms.auto.candidates import ALL_REDUCE, FORMATS, streaming
 from pushreduce.algorithms.auto.choice import Chooser
 from pushreduce.algorithms.auto.facts import Job
 from pushreduce.algorithms.auto.measurement import measure_link, measure_link_in
@@ -18,6 +18,7 @@ from pushreduce.communication.interface.staging import Staging
 from pushreduce.communication.simulated.cluster.model import ClusterModel
 from pushreduce.communication.simulated.cluster.transport import simulated_cluster
 from pushreduce.communication.simulated.communicator import SimulatedCluster
+from pushreduce.compression.formats import format_named
 from pushreduce.compression.link_probe import Link
 from pushreduce.optimizer.keywords import settings_of
 from pushreduce.optimizer.optimizer import DistributedOptimizer
@@ -90,6 +91,24 @@ def test_the_measured_link_predicts_an_average_of_the_whole_model(latency_second
     link, in_2_bits, seconds = cluster(20.0, latency_seconds).run(body)[0]
     assert link.average_seconds(20 * NUM_PARAMETERS) == pytest.approx(seconds, rel=0.1)
     assert in_2_bits.average_seconds(20 * NUM_PARAMETERS) == pytest.approx(seconds * 2.125 / 32, rel=0.15)
+
+
+def test_a_short_timed_message_predicts_fragments_of_any_size():
+    """On this link, an average in 2 bits has a lower latency than one in float32."""
+    sizes = (NUM_PARAMETERS // 12, NUM_PARAMETERS)
+
+    def body(communicator):
+        probed = measure_link(communicator, NUM_PARAMETERS, CPU)
+        link = measure_link_in(2, communicator, probed, NUM_PARAMETERS, Staging(CPU))
+        for size in sizes:
+            values = torch.ones(size)
+            start = communicator.clock.now()
+            communicator.average_compressed_async(
+                values, f"{size}", format_named(FORMATS[2]), out=torch.empty(size)
+            ).wait()
+            assert link.average_seconds(size) == pytest.approx(communicator.clock.now() - start, rel=0.01)
+
+    cluster(0.25, 0.1).run(body)
 
 
 class BehindTokenBucket:

@@ -46,7 +46,10 @@ def measure_link(communicator: Communicator, num_elements: int, device: torch.de
 def measure_link_in(
     bits: int, communicator: Communicator, probed: Link, num_elements: int, staging: Staging
 ) -> Link:
-    """Times a real average in this many bits, with its encoding and decoding. It is collective.
+    """Times real averages in this many bits, with their encoding and decoding. It is collective.
+
+    The result is the line through the times of a small and a large message. Both have the same format, because
+    a compressed average takes another way than one in float32, and so has another latency.
 
     Args:
         probed: the result of `measure_link`, which says how large a message must be to show the bandwidth.
@@ -55,10 +58,12 @@ def measure_link_in(
     enough_seconds = max(_ENOUGH_SECONDS, _ENOUGH_LATENCIES * probed.latency_seconds)
     enough_elements = enough_seconds / max(probed.seconds_per_element * bits / 32, 1e-15)
     unit = _BLOCK_ELEMENTS * communicator.size
-    size = min(unit * math.ceil(enough_elements / unit), num_elements, _MAX_ELEMENTS)
-    latency_seconds = _sustained_seconds(communicator, Staging(staging.device), bits=32, size=1)
-    seconds = _sustained_seconds(communicator, staging, bits, size)
-    return Link(latency_seconds, max(seconds - latency_seconds, 0.0) / size)
+    large = min(unit + unit * math.ceil(enough_elements / unit), num_elements, _MAX_ELEMENTS)
+    small = min(unit, math.ceil(large / 2))
+    small_seconds = _sustained_seconds(communicator, staging, bits, small)
+    large_seconds = _sustained_seconds(communicator, staging, bits, large)
+    seconds_per_element = max(large_seconds - small_seconds, 0.0) / max(large - small, 1)
+    return Link(max(small_seconds - small * seconds_per_element, 0.0), seconds_per_element)
 
 
 def _sustained_seconds(communicator: Communicator, staging: Staging, bits: int, size: int) -> float:

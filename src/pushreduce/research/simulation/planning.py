@@ -117,10 +117,11 @@ def recommended_candidate(model: ClusterModel, parameter_bytes: Sequence[int], n
 
     num_bytes = sum(parameter_bytes)
     num_elements = num_bytes // BYTES_PER_ELEMENT
-    latency_seconds = model.average_seconds(BYTES_PER_ELEMENT, num_ranks)
 
     def link_in(bits: int) -> Link:
-        seconds = encoding_of(FORMATS[bits], parameter_bytes).average_seconds(model, num_bytes, num_ranks)
+        encoding = encoding_of(FORMATS[bits], parameter_bytes)
+        latency_seconds = encoding.average_seconds(model, BYTES_PER_ELEMENT, num_ranks)
+        seconds = encoding.average_seconds(model, num_bytes, num_ranks)
         return Link(latency_seconds, max(seconds - latency_seconds, 0.0) / num_elements)
 
     all_reduce_seconds = link_in(32).average_seconds(num_elements)
