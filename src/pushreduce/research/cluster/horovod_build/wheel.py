@@ -23,7 +23,10 @@ from pushreduce.research.cluster.horovod_build.target import Target
 
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 PYTHON_BUILD_TOOLS = ("setuptools==79.0.1", "wheel==0.48.0")
-"""The versions that run Horovod's setup.py. A test checks that requirements.txt has the same pins."""
+"""The versions that run Horovod's setup.py if the environment lacks these tools, or has setuptools 80 or later.
+
+They are installed outside the environment and only for the build, so they need not match requirements.txt.
+"""
 _CMAKE = "cmake==3.31.6"
 _SOURCE_SHA256 = "92a43f5a94c43907a56805bad15f19700c62ffc83b7ca483f9e104e229f67ef0"
 _BYTES_PER_COMPILER = 2 << 30
