@@ -100,6 +100,8 @@ class MeanGradient(Combiner):
         self._buckets: GradientBuckets | None = None
         self._sender: GradientSender
         self._hooks: list[RemovableHandle] = []
+        self.has_own_checkpoint = False
+        """Whether this rank has loaded residuals of its own, so that its checkpoint differs from that of rank 0."""
         self._has_new_loss = False
         """See `mean_async`. After `combine`, it holds for all ranks."""
         self._weight: float | None = None
@@ -358,6 +360,7 @@ class MeanGradient(Combiner):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restores a result of `state_dict` at the next step."""
         self._loaded = state
+        self.has_own_checkpoint = self.communicator.rank > 0
 
     def _take_loaded_state(self) -> None:
         """Gives the buckets a loaded state, or the residuals that a `DistributedOptimizer` has left in a checkpoint."""
@@ -365,6 +368,7 @@ class MeanGradient(Combiner):
             check_format(part, "the optimizer's state")
             if part["algorithm"] == ALL_REDUCE.algorithm:
                 if own := own_state_in(part, self.communicator):
+                    self.has_own_checkpoint = self.communicator.rank > 0
                     self._loaded = self._loaded or {"rests": {}, **migrate_algorithm_state(own)}
             elif part["algorithm"] is not None:
                 self.notices.say(notice_of_other(part["algorithm"]))

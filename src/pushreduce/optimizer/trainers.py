@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable
 from functools import cache, partial
 from importlib import import_module
+from typing import Any
 from weakref import WeakSet
 
 import torch
@@ -29,7 +30,7 @@ LAUNCHER_SIZES = {"PMI_SIZE", "OMPI_COMM_WORLD_SIZE"} & os.environ.keys()
 
 optimizers: WeakSet[torch.optim.Optimizer] = WeakSet()
 """The distributed optimizers of this process."""
-open_means: set[object] = set()
+open_means: set[Any] = set()
 """The means of this process's divided steps, which train with plain optimizers, until they are closed."""
 model_checks: list[Callable[[torch.nn.Module, Communicator], object]] = []
 """The collective checks that precede each new optimizer. `pushreduce run` adds its comparison of the hosts."""

@@ -109,13 +109,16 @@ class WeightsBeforeSteps(LoadedWeights):
 
 
 def _have_common_weights() -> bool:
-    """Returns whether a `DistributedOptimizer` trains, and no rank has a reason to load weights of its own."""
+    """Returns whether the ranks train together, and none has a reason to load weights of its own."""
     # This module is imported before torch.
     from pushreduce.algorithms.base.rank_local import rank_local_tensors
     from pushreduce.optimizer.resuming.plain_optimizer import keepers
+    from pushreduce.optimizer.trainers import open_means
 
     running = [keeper for keeper in keepers if not keeper.worker.is_closed]
-    return bool(running) and all(
+    if any(mean.has_own_checkpoint or rank_local_tensors(mean.model) for mean in open_means):
+        return False
+    return bool(running or open_means) and all(
         keeper.worker.algorithm.holds_shared_weights
         and not keeper.has_own_checkpoint
         and not rank_local_tensors(keeper.worker.model)
