@@ -1,4 +1,4 @@
-"""Times examples/small_gpt.py on one emulated host and on two. It needs root, two cores and 25 minutes.
+"""Times examples/small_gpt.py on one emulated host and on two. It needs root, two cores and 30 minutes.
 
     python -m experiments.slow_links.small_gpt.run
 
