@@ -69,6 +69,23 @@ def dtype_of_output(node: Any) -> torch.dtype:
     return node._input_metadata[0].dtype
 
 
+def constant_factor_of(node: Any) -> float | None:
+    """Returns the magnitude of the constant number by which a node's operation has multiplied, if there is one.
+
+    Such operations are `factor * term` and `torch.add(loss, term, alpha=factor)`. A factor on a GPU is waited for.
+    """
+    name = node.name()
+    if name in ("AddBackward0", "SubBackward0"):
+        return abs(node._saved_alpha)
+    if name == "MulBackward0":
+        for saved in (node._raw_saved_self, node._raw_saved_other):
+            # Unpacking what a hook has packed could repeat a checkpointed forward pass.
+            operand = saved.data if saved.unpack_hook is None else None
+            if operand is not None and operand.numel() == 1 and not operand.requires_grad:
+                return abs(operand.item())
+    return None
+
+
 def schedulers_in(scheduler: object) -> list[Any]:
     """Returns the parts of a `SequentialLR` or a `ChainedScheduler`."""
     return list(getattr(scheduler, "_schedulers", ()))

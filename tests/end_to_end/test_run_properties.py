@@ -56,12 +56,14 @@ def test_the_habits_of_gpu_scripts(hosts):  # noqa: F811
     output, _ = finish(jobs)
     texts = dict(each.split("\n", 1) for each in output.split("the next trainer is ")[1:])
     own, expected = (torch.load(hosts.disk(each) / "weights.pt") for each in (1, "alone"))
-    for name in ("WithOwnLoaderAndInputs", "WithOwnStep", "InFloat16"):
+    for name in ("WithOwnLoaderAndInputs", "WithOwnStep", "WithLateTerm", "InFloat16"):
         torch.testing.assert_close(own[name], expected[name], msg=name)
     assert "pushreduce: unlike" not in texts["WithOwnLoaderAndInputs"]
     assert "WithOwnStep has its own training_step" in texts["WithOwnStep"]
     assert "an overflow in float16" in texts["InFloat16"]
-    assert "which an equivalence check in step 10 showed to be inexact" in texts["WithLateTerm"]
+    assert "cannot be split" in texts["WithLateTerm"]
+    assert "inexact" not in texts["WithLateTerm"]
+    assert "step 10 showed to be inexact" in texts["WithHiddenTerm"]
     assert "the values in WithCounter.num_passes" in texts["WithCounter"]
     rows = ((hosts.disk(each) / "WithOwnStep").stat().st_size for each in (0, 1))
     assert sum(rows) == 30, "no micro-batch is computed twice"

@@ -33,6 +33,10 @@ class Combiner(ABC):
     """Whether `combine` compares its `checksum` between the ranks."""
     works_alone = False
     """Whether each rank keeps its own gradient, because all compute the whole step."""
+    sees_new_loss = False
+    """Whether this rank has split a loss in the present step that no check has covered."""
+    has_new_loss = False
+    """Whether the ranks have told each other that any of them `sees_new_loss`, so that the step must be repeated."""
 
     @property
     @abstractmethod
@@ -89,10 +93,10 @@ class Combiner(ABC):
         """
 
     @abstractmethod
-    def mean_async(self, loss: torch.Tensor, *, has_changed: bool) -> Callable[[], tuple[torch.Tensor, bool]]:
-        """Starts to average a loss of shape [1] over the ranks.
+    def mean_async(self, loss: torch.Tensor) -> Callable[[], torch.Tensor]:
+        """Starts to average a loss of shape [1] over the ranks. Once `combine` has run, the result returns the mean.
 
-        Once `combine` has run, the result returns the mean, and whether the loss `has_changed` its form on any rank.
+        After that, `has_new_loss` is known under every algorithm. By default, it is known after `combine` already.
         """
 
     @abstractmethod

@@ -38,6 +38,7 @@ from pushreduce.gradients.combiner import Combiner
 from pushreduce.gradients.progress import Progress
 from pushreduce.gradients.replicas import Replicas
 from pushreduce.gradients.reports import Report, ReportExchange
+from pushreduce.gradients.splitting.split import scale_gradients
 from pushreduce.gradients.trained_parameters import TrainedParameters
 from pushreduce.optimizer import trainers
 from pushreduce.optimizer.batches.notices import Notices
@@ -102,8 +103,6 @@ class MeanGradient(Combiner):
         self._hooks: list[RemovableHandle] = []
         self.has_own_checkpoint = False
         """Whether this rank has loaded residuals of its own, so that its checkpoint differs from that of rank 0."""
-        self._has_new_loss = False
-        """See `mean_async`. After `combine`, it holds for all ranks."""
         self._weight: float | None = None
         """The weight with which gradients leave, during the last pass."""
         self._is_in_step = self._is_in_consensus = False
@@ -197,17 +196,18 @@ class MeanGradient(Combiner):
         with without_autograd():
             self.coordinator.count_round()
             if self.works_alone:
-                self._scale_gradients(factor)
+                scale_gradients(self.parameters, factor)
             elif not self._average(factor, checksum):
                 for parameter in self.parameters:
                     parameter.grad = None
                 return False
-        self._is_in_step = False
-        self.progress.end_step(self)
+        if not self.has_new_loss:  # Otherwise the step goes on, with a check and new passes.
+            self._is_in_step = False
+            self.progress.end_step(self)
         return True
 
     def _average(self, factor: float, checksum: int) -> bool:
-        """Puts the means in `.grad`, unless the ranks' checksums differ. Returns whether they were equal."""
+        """Puts the means in `.grad`, unless the step must be repeated. Returns whether the checksums were equal."""
         refuse_outside(self._trained.outside)
         with self._timed("communication_seconds"):
             exchange = ReportExchange(self.coordinator, f"reports.{self.number}", self._report(checksum))
@@ -220,16 +220,17 @@ class MeanGradient(Combiner):
             means = self._sender.receive(_WAIT)
             self._replicas.share_buffers(reports)
         assert self._buckets is not None
-        self._has_new_loss = any(report.has_new_loss for report in reports)
         have_same_batches = len({report.batch_checksum for report in reports}) == 1
+        self.has_new_loss = have_same_batches and any(report.has_new_loss for report in reports)
+        is_discarded = self.has_new_loss or not have_same_batches
         have_unfrozen = any(report.has_new_parameters for report in reports)
-        if not have_same_batches or have_unfrozen or any(report.must_resend for report in reports):
+        if is_discarded or have_unfrozen or any(report.must_resend for report in reports):
             # These means are not the step's. Each rank still has its own gradients, because only copies travel.
             self._buckets.reset_residuals()
             if have_unfrozen:
                 self._build_buckets()
                 self._take_loaded_state()
-            return have_same_batches and self._average(factor, checksum)
+            return have_same_batches if is_discarded else self._average(factor, checksum)
         with self._timed("communication_seconds"):
             self._place(means, reports)
         with self._timed("blocked_seconds"):
@@ -245,7 +246,7 @@ class MeanGradient(Combiner):
             has_new_parameters=self._trained.have_changed(),
             buffer_layout=buffers.layout(),
             has_new_buffers=buffers.have_changed(),
-            has_new_loss=self._has_new_loss,
+            has_new_loss=self.sees_new_loss,
             must_resend=self._sender.changed() is not None,
             learning_rates=[rate_of(group) for group in groups],
             has_gradient=[parameter.grad is not None for parameter in self.parameters],
@@ -273,22 +274,14 @@ class MeanGradient(Combiner):
         for part in parts_of(self.optimizer):
             restore_sparse_gradients(part)
 
-    def _scale_gradients(self, factor: float) -> None:
-        gradients = [parameter.grad for parameter in self.parameters if parameter.grad is not None]
-        if factor != 1 and gradients:
-            torch_private.foreach_mul_(gradients, factor)
-
-    def mean_async(self, loss: torch.Tensor, *, has_changed: bool) -> Callable[[], tuple[torch.Tensor, bool]]:
+    def mean_async(self, loss: torch.Tensor) -> Callable[[], torch.Tensor]:
         handle = self.communicator.average_async(loss, f"loss.{self.number}")
-        self._has_new_loss = (
-            has_changed  # It travels in the report, which can be read without waiting for a GPU.
-        )
 
-        def wait() -> tuple[torch.Tensor, bool]:
+        def wait() -> torch.Tensor:
             with self._timed("blocked_seconds"):
                 if self.works_alone:  # No reports have shown that all ranks are in this step.
                     self._wait_for_ranks(handle.done)
-                return handle.wait(), self._has_new_loss
+                return handle.wait()
 
         return wait
 

@@ -207,13 +207,13 @@ class OwnGradients(DividedScript, Combiner):
         self._ensure_gradients()
         return True
 
-    def mean_async(self, loss: torch.Tensor, *, has_changed: bool) -> Callable[[], tuple[torch.Tensor, bool]]:
-        def wait() -> tuple[torch.Tensor, bool]:
+    def mean_async(self, loss: torch.Tensor) -> Callable[[], torch.Tensor]:
+        def wait() -> torch.Tensor:
+            own = torch.cat([loss, torch.full_like(loss, self.sees_new_loss)])
             # An average would wait behind the algorithm's messages, which a collective call does not.
-            means = process.mean(
-                torch.cat([loss, torch.full_like(loss, has_changed)]), communicator=self.ranks
-            )
-            return means[:1], bool(means[1])
+            means = process.mean(own, communicator=self.ranks)
+            self.has_new_loss = bool(means[1])
+            return means[:1]
 
         return wait
 

@@ -17,6 +17,7 @@ from pushreduce.gradients.splitting.rows import size_of
 from pushreduce.gradients.splitting.side_effects import SideEffects
 from pushreduce.gradients.splitting.split import RowSlice, weighing_gradients
 from pushreduce.optimizer.batches.random_state import Generators, reseed
+from pushreduce.overrides import overriding
 from pushreduce.settings.error_text import listed
 
 
@@ -29,6 +30,9 @@ class DividedPasses:
             for row_slice in slices:
                 with passes.computing(row_slice, seed) as logged:
                     logged.update(run_forward_and_backward(row_slice.inputs()))
+
+    Each pass gives its loss to `note_loss`. Afterwards, `take_back` and `take_back_for_check` say whether the step must
+    be computed again.
 
     By default, the gradients leave during the last slice's backward pass.
 
@@ -56,6 +60,8 @@ class DividedPasses:
         self._has_sync_batchnorm = any(isinstance(layer, SyncBatchNorm) for layer in layers)
         self._may_communicate = may_communicate or self._has_sync_batchnorm
         self._step_number = 0
+        self._running_slice: RowSlice | None = None
+        """The slice whose pass is running, or None outside `computing`, as during a check."""
         self._sending_slice: RowSlice | None = None
         """The slice during whose pass this rank sends the gradients of the present step, if any."""
 
@@ -82,6 +88,7 @@ class DividedPasses:
         """
         self._step_number = step_number
         divider = self.divider
+        divider.combiner.sees_new_loss = divider.combiner.has_new_loss = False
         wholes = [RowSlice(number, inputs) for number, inputs in enumerate(micro_batches)]
         split = None if self.policy is None else self.policy.split
         communicates = self._may_communicate if divider.communicates is None else divider.communicates
@@ -140,10 +147,16 @@ class DividedPasses:
             nullcontext() if self.divider.is_repeated_everywhere else seeded,
             weighing_gradients(self.divider.model, row_slice.weight),
             self.divider.last_pass(row_slice.weight) if sends else nullcontext(),
+            overriding(self, _running_slice=row_slice),
         ):
             yield logged
         if logged and (row_slice.num_copies == 1 or self.divider.ranks.rank == 0):
             self.logged.add(self._step_number, row_slice, logged)
+
+    def note_loss(self, loss: torch.Tensor) -> None:
+        """Shows the policy the loss of a pass, before its backward pass."""
+        if self.policy is not None and self._running_slice is not None:
+            self.policy.note_loss(loss, is_split=self._running_slice.split is not None)
 
     def take_back(self, drawn: list[Any]) -> list[Any] | None:
         """Works like `DividedMicroBatches.take_back_step`, and also discards what the step has logged."""
@@ -151,6 +164,19 @@ class DividedPasses:
         if of_rank_0 is not None:
             self.logged.discard(self._step_number)
         return of_rank_0
+
+    def take_back_for_check(self) -> bool:
+        """Discards the step if its loss has changed on any rank, because the new one may compare rows.
+
+        Returns:
+            Whether the caller must review and compute the step again. The gradients have then been cleared.
+        """
+        if self.policy is None or not self.divider.combiner.has_new_loss:
+            return False
+        self.divider.model.zero_grad()
+        self.logged.discard(self._step_number)
+        self.policy.check_again()
+        return True
 
     def note_hooks(self, *, between_passes: Sequence[str], before_update: Sequence[str]) -> None:
         """Reports those of the script's hooks that see other gradients than on one machine. Call it after a step.

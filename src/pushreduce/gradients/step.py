@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import inspect
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial, reduce
 from operator import add
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import nn
@@ -24,7 +23,6 @@ from pushreduce.gradients.mean_gradient import MeanGradient
 from pushreduce.gradients.micro_batches import DividedMicroBatches
 from pushreduce.gradients.named_algorithm import Synchroniser, combiner_of
 from pushreduce.gradients.passes import DividedPasses, with_own_generators
-from pushreduce.gradients.splitting.loss_form import form_of
 from pushreduce.gradients.splitting.policy import SplitPolicy
 from pushreduce.gradients.splitting.rows import Layout
 from pushreduce.optimizer import process
@@ -35,13 +33,6 @@ from pushreduce.settings.format_version import check_format, with_format
 type Loss = torch.Tensor | Mapping[str, torch.Tensor]
 _LOSS = "loss"
 _HOW_TO_ACCUMULATE = "step.accumulate()"
-
-
-class _Pass(NamedTuple):
-    result: Loss
-    """What the loss function has returned, without its graph."""
-    form: int
-    """See `form_of`."""
 
 
 class DividedStep:
@@ -101,8 +92,6 @@ class DividedStep:
         """This rank's share of the steps, or None if it is the only rank."""
         self._policies: dict[object, SplitPolicy] = {}
         """What the checks have shown about each loss function, by its code."""
-        self._checked_forms: defaultdict[SplitPolicy, set[int]] = defaultdict(set)
-        """The forms that each function's loss has had on this rank in the steps with a check."""
         self._with_metrics: set[object] = set()
         """The code of those loss functions that return a dictionary."""
         self._has_failed = False
@@ -149,10 +138,10 @@ class DividedStep:
             raise UsageError("accumulate() got no micro-batches: pass at least one")
         if self._synchroniser is not None and self._synchroniser.is_closed:
             raise UsageError("this step has been closed: make another DividedStep")
-        run = partial(_run_pass, loss_of, scaler)
+        run = partial(self._run_pass, loss_of, scaler)
         if self._passes is None:
             self._epochs.count_backward()
-            return _summed([run(batch).result for batch in batches])
+            return _summed([run(batch) for batch in batches])
         if self._has_failed:  # Unless all ranks have left that step, this raises an error on all.
             self._passes.divider.coordinator.barrier("the step after an error in the loss function")
             self._has_failed = False
@@ -233,7 +222,7 @@ class DividedStep:
         passes: DividedPasses,
         batches: list[Any],
         loss_of: Callable[[Any], Loss],
-        run: Callable[[Any], _Pass],
+        run: Callable[[Any], Loss],
     ) -> Loss:
         """Takes a divided step up to the whole gradient, and returns its loss."""
         divider = passes.divider
@@ -253,25 +242,20 @@ class DividedStep:
         number = self._epochs.num_backward_calls
         review = partial(
             policy.review,
-            run=lambda _, rows: _by_name(_run_pass(loss_of, None, rows).result),
+            run=lambda _, rows: _by_name(self._run_pass(loss_of, None, rows)),
             global_step=number,
             begins_epoch=False,
             is_last=False,
         )
         review(batches)
-        loss, has_changed = self._run_slices(passes, batches, run)
+        loss = self._run_slices(passes, batches, run)
         # If the checksums beside the gradients show that the ranks' batches differ, the step is computed again.
         if (of_rank_0 := passes.take_back(batches)) is not None:
             batches = of_rank_0
-            loss, has_changed = self._run_slices(passes, batches, run)
-        if (
-            has_changed
-        ):  # The loss may have gained a term that compares rows, so the step needs a check first.
-            self._model.zero_grad()
-            passes.logged.discard(number)
-            policy.check_again()
+            loss = self._run_slices(passes, batches, run)
+        if passes.take_back_for_check():
             review(batches)
-            loss, _ = self._run_slices(passes, batches, run)
+            loss = self._run_slices(passes, batches, run)
         # Metrics cost a collective call. A rank without rows learns from the first whether the function has any.
         if not (is_new_function or code in self._with_metrics):
             return loss
@@ -284,16 +268,9 @@ class DividedStep:
         }
 
     def _run_slices(
-        self, passes: DividedPasses, batches: list[Any], run: Callable[[Any], _Pass]
-    ) -> tuple[torch.Tensor, bool]:
-        """Runs this rank's passes, and combines the ranks' gradients.
-
-        Returns:
-            The loss of all ranks' passes, and whether any has split a form of the loss that no check has covered.
-        """
-        assert passes.policy is not None
-        checked_forms = self._checked_forms[passes.policy]
-        forms = set()
+        self, passes: DividedPasses, batches: list[Any], run: Callable[[Any], Loss]
+    ) -> torch.Tensor:
+        """Runs this rank's passes, combines the ranks' gradients, and returns the loss of all their passes."""
         divider = passes.divider
         device = divider.combiner.device
         number = self._epochs.num_backward_calls
@@ -306,21 +283,29 @@ class DividedStep:
             for row_slice in row_slices:
                 generators = nullcontext() if is_repeated else with_own_generators(device, number, row_slice)
                 with generators, passes.computing(row_slice, self._seed, number) as logged:
-                    result, form = run(row_slice.inputs())
-                    forms.add(form)
+                    result = run(row_slice.inputs())
                     if isinstance(result, Mapping):
                         logged.update(result)
                 reduction = row_slice.split and row_slice.split.values.get(_LOSS)
                 # A mean over nothing, such as a slice without labels, has the weight 0 and is not finite.
                 if weight := factor * (row_slice.weight_in(reduction) if reduction else row_slice.weight):
                     own += weight * _by_name(result)[_LOSS].to(device)
-            if passes.policy.split is not None and not passes.policy.is_unchecked:
-                checked_forms |= forms
-            has_changed = passes.policy.is_unchecked and not is_repeated and not forms <= checked_forms
-            receive = divider.combiner.mean_async(own, has_changed=has_changed)
+            receive = divider.combiner.mean_async(own)
         # Leaving the context has combined the gradients, beside which the loss has travelled.
-        loss, has_changed = receive()
-        return loss[0], has_changed
+        return receive()[0]
+
+    def _run_pass(
+        self, loss_of: Callable[[Any], Loss], scaler: torch.amp.GradScaler | None, rows: Any
+    ) -> Loss:
+        """Runs the forward and the backward pass of some rows, and returns their result without its graph."""
+        result = loss_of(rows)
+        loss = _loss_in(result)
+        if self._passes is not None:
+            self._passes.note_loss(loss)
+        (loss if scaler is None else scaler.scale(loss)).backward()
+        if isinstance(result, Mapping):
+            return {name: torch.as_tensor(value).detach() for name, value in result.items()}
+        return loss.detach()
 
 
 def _synchroniser_for(
@@ -362,9 +347,8 @@ def _share_generators(ranks: Communicator, device: torch.device) -> None:
         torch.cuda.set_rng_state(torch.tensor(of_gpu, dtype=torch.uint8, device="cpu"), device)
 
 
-def _run_pass(loss_of: Callable[[Any], Loss], scaler: torch.amp.GradScaler | None, rows: Any) -> _Pass:
-    """Runs the forward and the backward pass of some rows."""
-    result = loss_of(rows)
+def _loss_in(result: Loss) -> torch.Tensor:
+    """Returns the loss in what a loss function has returned, and raises UsageError if it is not one number."""
     loss = result.get(_LOSS) if isinstance(result, Mapping) else result
     if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
         found = (
@@ -374,11 +358,7 @@ def _run_pass(loss_of: Callable[[Any], Loss], scaler: torch.amp.GradScaler | Non
             f"the loss function has returned {found}: return a tensor with one number, or a dictionary that has "
             'one as "loss"'
         )
-    form = form_of(loss)
-    (loss if scaler is None else scaler.scale(loss)).backward()
-    if isinstance(result, Mapping):
-        return _Pass({name: torch.as_tensor(value).detach() for name, value in result.items()}, form)
-    return _Pass(loss.detach(), form)
+    return loss
 
 
 def _code_of(function: Any) -> object:

@@ -49,6 +49,14 @@ class WithLateTerm(Trainer):
         return model(**inputs)["loss"] + spread * (self.state.global_step >= 5)
 
 
+class WithHiddenTerm(Trainer):
+    """From step 6 on, its loss compares the rows, which neither its operations nor their factors show."""
+
+    def compute_loss(self, model, inputs, **_):
+        spread = nn.Linear.forward(model, inputs["inputs"]).logsumexp(0).sum()
+        return model(**inputs)["loss"] + spread.clamp(max=1e9 if self.state.global_step >= 5 else -10)
+
+
 class WithCounter(Trainer):
     def __init__(self, *arguments, **keywords):
         super().__init__(*arguments, **keywords)
@@ -64,6 +72,7 @@ for kind, batch_size, accumulation in (
     (WithOwnLoaderAndInputs, 4, 2),
     (WithOwnStep, 1, 3),
     (WithLateTerm, 6, 1),
+    (WithHiddenTerm, 6, 1),
     (WithCounter, 4, 2),
     (InFloat16, 1, 1),
 ):

@@ -118,6 +118,35 @@ def shrinking_accumulation():
     return fit(Contrastive(), callbacks=[schedule])
 
 
+class LateNegatives(Plain):
+    """From the second epoch on, its loss compares the rows. That begins in a step without a regular check."""
+
+    def training_step(self, batch, batch_idx):
+        spread = self.net(batch[0]).logsumexp(0).sum()
+        loss = super().training_step(batch, batch_idx) + 0.1 * self.current_epoch * spread
+        self.log("loss", loss, on_epoch=True)
+        return loss
+
+
+@job
+def late_negatives():
+    return fit(LateNegatives())
+
+
+@job
+def accumulated_late_negatives():
+    return fit(LateNegatives(), DataLoader(DATA, 5, shuffle=True), accumulate_grad_batches=3)
+
+
+@job
+def late_negatives_with_uncleared_gradients():
+    class Module(LateNegatives):
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.net[2].parameters(), 0.05)
+
+    return {**fit(module := Module()), "uncleared": module.net[0].weight.grad}
+
+
 @job
 def batch_norm():
     module = Plain()

@@ -165,6 +165,28 @@ def gains_term_between_checks(loop, number):
     loop.update()
 
 
+def raises_factor_from_zero(loop, number):
+    factor = max(number - 11, 0) / 10
+    loop.backward(batch_of(number), lambda *given: mean_loss(*given) + factor * compared_rows(*given))
+    loop.update()
+
+
+def raises_factor_that_a_check_overlooks(loop, number):
+    factor = torch.tensor(0.5 if number >= 12 else 1e-9)
+    loop.backward(batch_of(number), lambda *given: mean_loss(*given) + factor * compared_rows(*given))
+    loop.update()
+
+
+def gains_term_in_last_micro_batch(loop, number):
+    def loss(model, rows):
+        has_term = number >= 12 and rows[1].max() == 0
+        return torch.add(mean_loss(model, rows), compared_rows(model, rows), alpha=float(has_term))
+
+    inputs, labels = batch_of(number)
+    loop.accumulate([(inputs, labels.clamp(min=1)), (inputs.flip(1), torch.zeros_like(labels))], loss)
+    loop.update()
+
+
 def gains_term_that_can_be_split(loop, number):
     def loss(model, rows):
         return (
@@ -291,6 +313,9 @@ HABITS = [
     contrastive_micro_batches,
     second_loss_that_compares_rows,
     gains_term_between_checks,
+    raises_factor_from_zero,
+    raises_factor_that_a_check_overlooks,
+    gains_term_in_last_micro_batch,
     gains_term_that_can_be_split,
     clamps_after_accumulating,
     keeps_zeros,
@@ -498,6 +523,22 @@ def test_a_forecast_trains_on_request():
     reference = alone(plain)
     assert first.losses == second.losses
     torch.testing.assert_close(first.model.state_dict(), reference.model.state_dict(), rtol=0, atol=0.02)
+
+
+def test_a_factor_that_rises_in_every_step_costs_few_checks():
+    num_passes = [0, 0]
+
+    def habit(loop, number):
+        def loss(model, rows):
+            num_passes[loop.rank] += 1
+            return mean_loss(model, rows) + max(number - 10, 0) * first_layers_only(model, rows) / 100
+
+        loop.backward(batch_of(number), loss)
+        loop.update()
+
+    together(habit, num_ranks=2)
+    # Steps 1, 2, 5, 10 and 20 have a check of four passes. The factors 1 and 5 each add one, and a repeated pass.
+    assert max(num_passes) == NUM_STEPS + 5 * 4 + 2 * 5
 
 
 def test_a_forecast_also_notices_a_new_term(capfd):

@@ -4,7 +4,8 @@ A known loss (see `run/trainers/library_losses`) needs no check. Any other is sp
 pass. They run in steps 1, 2, 5, 10, 20 and so on, and in the last step.
 
 If all rows have equally many labels, a check cannot tell a mean over the rows from a mean over the labels. A further
-check therefore runs when the rows first differ in a `Count`, such as the number of their labels.
+check therefore runs when the rows first differ in a `Count`, such as the number of their labels. Another one runs when
+the loss has changed (see `loss_form`), and that step is then computed again.
 """
 
 from __future__ import annotations
@@ -14,11 +15,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+import torch
+
 from pushreduce import torch_private
 from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.communication.runtime.job.own_code import is_library_code
 from pushreduce.gradients.micro_batches import DividedMicroBatches
 from pushreduce.gradients.splitting.equivalence_check import Verdict, check_equivalence, common_to
+from pushreduce.gradients.splitting.loss_form import CheckedForms, form_of
 from pushreduce.gradients.splitting.rows import Count, Layout, size_of
 from pushreduce.gradients.splitting.split import Split
 
@@ -81,6 +85,9 @@ class SplitPolicy:
         """Whether micro-batches have been split in a step that had no check."""
         self._passed: Verdict | None = None
         """The reductions that have fitted in all checks, or None until a check has passed."""
+        self._checked_forms = CheckedForms()
+        self._step_with_new_loss = 0
+        """The last step in which the loss has changed. Any of its micro-batches may have the new term."""
         self._max_check_rows = sys.maxsize
         """The most rows that a check may compute at once, which shrinks if one runs out of memory."""
         self._library_hooks: dict[int, object] = {}
@@ -139,7 +146,7 @@ class SplitPolicy:
             # A check changes the policy's state, so each micro-batch needs these conditions anew.
             is_scheduled = self._num_steps >= self._next_check_step
             lacks_final_check = is_last and self._last_passed_step < self._num_steps
-            is_due = is_scheduled or lacks_final_check
+            is_due = is_scheduled or lacks_final_check or self._num_steps == self._step_with_new_loss
             if self.num_rows(inputs) > 1 and (is_due or self._uneven_counts(inputs)):
                 self._run_check(inputs, partial(run, number))
         self._has_split_unchecked |= self.is_unchecked
@@ -149,10 +156,21 @@ class SplitPolicy:
         """Whether the present step splits its micro-batches, and relies on the check of an earlier step."""
         return self.split is not None and self._last_passed_step < self._num_steps
 
+    def note_loss(self, loss: torch.Tensor, *, is_split: bool) -> None:
+        """Takes the loss of one of the step's passes, and tells the combiner if it is split without a check's cover."""
+        if self.split is None or self._known is not None:
+            return
+        if not self.is_unchecked:
+            self._checked_forms.add(form_of(loss))
+        elif is_split and not self._checked_forms.covers(form_of(loss)):
+            self._divider.combiner.sees_new_loss = True
+
     def check_again(self) -> None:
-        """Makes the next `review` check, because the loss has changed. The steps so far had the loss of their check."""
-        self._next_check_step = self._num_steps
-        self._has_split_unchecked = False
+        """Makes the next `review` repeat the present step with a check, because its loss has changed."""
+        self._step_with_new_loss = self._num_steps
+        self._num_steps -= 1
+        self.split = None
+        self._has_split_unchecked = False  # The earlier steps had the loss of their checks.
 
     def num_rows(self, inputs: Any) -> int:
         """Returns the rows of a micro-batch that the ranks may divide. One that stays whole counts as one row."""

@@ -134,5 +134,5 @@ def weighing_gradients(model: nn.Module, weight: float) -> Iterator[None]:
 @torch.no_grad()
 def scale_gradients(parameters: Sequence[nn.Parameter], factor: float) -> None:
     gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
-    if gradients:
+    if gradients and factor != 1:
         torch_private.foreach_mul_(gradients, factor)

@@ -152,10 +152,13 @@ class Division:
 
     def review(self, micro_batches: Sequence[MicroBatch]) -> None:
         """Decides how the step is divided, and may set `divider.is_repeated_everywhere`. It is collective."""
-        inputs = [micro_batch.inputs for micro_batch in micro_batches]
         if self._accumulation != self._trainer.accumulate_grad_batches:
             self._begin_policy()
         self._num_steps += 1
+        self._review(micro_batches)
+
+    def _review(self, micro_batches: Sequence[MicroBatch]) -> None:
+        inputs = [micro_batch.inputs for micro_batch in micro_batches]
         step = self._trainer.global_step + 1
         is_last = step == self._num_job_steps
         # Every rank may have run the epoch's first micro-batch already.
@@ -179,6 +182,10 @@ class Division:
         inputs = [micro_batch.inputs for micro_batch in micro_batches]
         # The calls that were skipped for the earlier micro-batches come after all passes.
         before_update = [*_READERS_OF_GRADIENTS, "optimizer_step", *_BETWEEN_PASSES * (len(inputs) > 1)]
+        parameters = list(self._module.parameters())
+        # Repeating the step for a check needs its earlier gradients, such as those of an epoch's first pass.
+        may_repeat = self._policy.is_unchecked
+        earlier = {each: each.grad.clone() for each in parameters if may_repeat and each.grad is not None}
         with self._passes.accumulating(
             inputs,
             self._num_steps,
@@ -188,12 +195,18 @@ class Division:
             # Every rank has the gradients of the step's earlier passes, and those that the optimizer never clears. They
             # must count once in the ranks' sum. With local steps, a rank counts by its share of the rows, so an idle
             # one would lose an equal part.
-            scale_gradients(list(self._module.parameters()), self.divider.own_share)
+            if not self.divider.combiner.works_alone:
+                scale_gradients(parameters, self.divider.own_share)
             for row_slice in row_slices:
                 self._run_slice(micro_batches[row_slice.number], row_slice)
         if of_rank_0 := self._passes.take_back(inputs):
             moved = self._package.module("utilities").move_data_to_device(of_rank_0, self._module.device)
             return self.compute(list(map(MicroBatch.with_inputs, micro_batches, moved, strict=True)))
+        if self._passes.take_back_for_check():
+            for parameter, gradient in earlier.items():
+                parameter.grad = gradient
+            self._review(micro_batches)
+            return self.compute(micro_batches)
         self._note_hooks()
         self._has_unmerged = True
         may_skip_step = scaler is not None and len(micro_batches) > 1
@@ -279,6 +292,7 @@ class Division:
             result = optimization._training_step({**micro_batch.arguments, "batch": inputs})
             if result.closure_loss is None:  # The script skips this micro-batch.
                 return {}
+            self._passes.note_loss(result.closure_loss)
             if backward := optimization._make_backward_fn(self.optimizer):
                 backward(result.closure_loss)
             outputs: dict[str, Any] = result.asdict()

@@ -27,7 +27,7 @@ from pushreduce.integrations.transformers_trainer.divided_trainer import (
     replaced_method_clause,
 )
 from pushreduce.integrations.transformers_trainer.pass_logs import metrics_in
-from pushreduce.overrides import overriding
+from pushreduce.overrides import overriding, wrapping
 from pushreduce.run.trainers.library_losses import known_split, layout_of
 from pushreduce.torch_private import tree_leaves
 
@@ -164,8 +164,20 @@ class UnawareTrainer(DividedTrainer):
         losses = super()._compute(training_step)
         if of_rank_0 := self._passes.take_back([tuple(micro_batch) for micro_batch in self._collected]):
             self._collected = list(map(MicroBatch._make, of_rank_0))
-            return super()._compute(training_step)
-        return losses
+            losses = super()._compute(training_step)
+        return self._compute(training_step) if self._passes.take_back_for_check() else losses
+
+    def _run_pass(
+        self, training_step: Callable[..., Any], micro_batch: MicroBatch, *, is_last: bool
+    ) -> tuple[torch.Tensor, dict[str, Any]]:
+        """Works like the inherited method, and shows the loss to the policy."""
+
+        def backward(original: Callable[..., None], loss: torch.Tensor, **keywords: Any) -> None:
+            self._passes.note_loss(loss)
+            original(loss, **keywords)
+
+        with wrapping(self._trainer.accelerator, backward=backward):
+            return super()._run_pass(training_step, micro_batch, is_last=is_last)
 
     def _sliced(self, row_slice: RowSlice) -> MicroBatch:
         micro_batch = super()._sliced(row_slice)
