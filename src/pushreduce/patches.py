@@ -195,6 +195,7 @@ TRAINER_VALUES = (
     "args.save_total_limit",
     "args.distributed_state",
     "accelerator.prepare_data_loader",
+    "accelerator.backward",
     "accelerator.gather",
     "accelerator.gather_for_metrics",
     "state.init_training_references",

@@ -21,6 +21,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.utils import _to_kwargs
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 from torch.utils import _pytree
+from torch.utils._python_dispatch import _disable_current_modes
 
 # A stored sharded state holds its pickled mesh, which lacks this attribute if an earlier torch has saved it.
 DeviceMesh._preserve_rank_order = False
@@ -69,6 +70,12 @@ def dtype_of_output(node: Any) -> torch.dtype:
     return node._input_metadata[0].dtype
 
 
+def is_scalar_output(node: Any, number: int) -> bool:
+    """Returns whether that result of the operation behind a node of the autograd graph has no dimensions."""
+    metadata = node._input_metadata[number]
+    return not (metadata.is_nested_tensor or metadata.shape)
+
+
 def constant_factor_of(node: Any) -> float | None:
     """Returns the magnitude of the constant number by which a node's operation has multiplied, if there is one.
 
@@ -81,8 +88,9 @@ def constant_factor_of(node: Any) -> float | None:
         for saved in (node._raw_saved_self, node._raw_saved_other):
             # Unpacking what a hook has packed could repeat a checkpointed forward pass.
             operand = saved.data if saved.unpack_hook is None else None
-            if operand is not None and operand.numel() == 1 and not operand.requires_grad:
-                return abs(operand.item())
+            if operand is not None and operand.dim() == 0 and not operand.requires_grad:
+                with _disable_current_modes():  # A mode would get a factor like 0.5 as a plain float.
+                    return abs(operand.item())
     return None
 
 

@@ -12,6 +12,7 @@ from torch.nn import SyncBatchNorm
 
 from pushreduce.gradients.micro_batches import DividedMicroBatches
 from pushreduce.gradients.splitting.logged_values import LoggedValues
+from pushreduce.gradients.splitting.loss_form import LossForm
 from pushreduce.gradients.splitting.policy import SplitPolicy
 from pushreduce.gradients.splitting.rows import size_of
 from pushreduce.gradients.splitting.side_effects import SideEffects
@@ -60,8 +61,8 @@ class DividedPasses:
         self._has_sync_batchnorm = any(isinstance(layer, SyncBatchNorm) for layer in layers)
         self._may_communicate = may_communicate or self._has_sync_batchnorm
         self._step_number = 0
-        self._running_slice: RowSlice | None = None
-        """The slice whose pass is running, or None outside `computing`, as during a check."""
+        self._forms: list[LossForm] | None = None
+        """The losses of the running pass. It is None if the policy needs none, and during a check."""
         self._sending_slice: RowSlice | None = None
         """The slice during whose pass this rank sends the gradients of the present step, if any."""
 
@@ -138,6 +139,7 @@ class DividedPasses:
             seed: The numbers on which the pass's random draws depend, besides the slice's position in its step.
         """
         logged: dict[str, Any] = {}
+        forms: list[LossForm] = []
         sends = row_slice is self._sending_slice
         seeded = self._side_effects.seeded(
             self.divider.combiner.device, *seed, row_slice.number, row_slice.rows.start
@@ -147,16 +149,19 @@ class DividedPasses:
             nullcontext() if self.divider.is_repeated_everywhere else seeded,
             weighing_gradients(self.divider.model, row_slice.weight),
             self.divider.last_pass(row_slice.weight) if sends else nullcontext(),
-            overriding(self, _running_slice=row_slice),
+            overriding(self, _forms=forms if self.policy is not None and self.policy.needs_forms else None),
         ):
             yield logged
+        for form in forms:
+            assert self.policy is not None
+            self.policy.note_form(form, row_slice.number)
         if logged and (row_slice.num_copies == 1 or self.divider.ranks.rank == 0):
             self.logged.add(self._step_number, row_slice, logged)
 
     def note_loss(self, loss: torch.Tensor) -> None:
-        """Shows the policy the loss of a pass, before its backward pass."""
-        if self.policy is not None and self._running_slice is not None:
-            self.policy.note_loss(loss, is_split=self._running_slice.split is not None)
+        """Takes the loss of a pass, before its backward pass, so that the policy notices when it changes."""
+        if self._forms is not None:
+            self._forms.append(LossForm(loss))
 
     def take_back(self, drawn: list[Any]) -> list[Any] | None:
         """Works like `DividedMicroBatches.take_back_step`, and also discards what the step has logged."""

@@ -50,11 +50,11 @@ class WithLateTerm(Trainer):
 
 
 class WithHiddenTerm(Trainer):
-    """From step 6 on, its loss compares the rows, which neither its operations nor their factors show."""
+    """From step 6 on, its loss compares the rows, which neither its operations nor their weights show."""
 
     def compute_loss(self, model, inputs, **_):
-        spread = nn.Linear.forward(model, inputs["inputs"]).logsumexp(0).sum()
-        return model(**inputs)["loss"] + spread.clamp(max=1e9 if self.state.global_step >= 5 else -10)
+        spread = nn.Linear.forward(model, inputs["inputs"]).logsumexp(0)
+        return model(**inputs)["loss"] + spread.clamp(max=1e9 if self.state.global_step >= 5 else -10).sum()
 
 
 class WithCounter(Trainer):

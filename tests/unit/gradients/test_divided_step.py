@@ -178,8 +178,10 @@ def raises_factor_that_a_check_overlooks(loop, number):
 
 
 def gains_term_in_last_micro_batch(loop, number):
+    """The term begins in step 10, whose regular check takes only the first micro-batch."""
+
     def loss(model, rows):
-        has_term = number >= 12 and rows[1].max() == 0
+        has_term = number >= 9 and rows[1].max() == 0
         return torch.add(mean_loss(model, rows), compared_rows(model, rows), alpha=float(has_term))
 
     inputs, labels = batch_of(number)

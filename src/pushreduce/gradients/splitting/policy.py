@@ -11,18 +11,16 @@ the loss has changed (see `loss_form`), and that step is then computed again.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any
-
-import torch
 
 from pushreduce import torch_private
 from pushreduce.algorithms.base.shares import has_batch_statistics
 from pushreduce.communication.runtime.job.own_code import is_library_code
 from pushreduce.gradients.micro_batches import DividedMicroBatches
 from pushreduce.gradients.splitting.equivalence_check import Verdict, check_equivalence, common_to
-from pushreduce.gradients.splitting.loss_form import CheckedForms, form_of
+from pushreduce.gradients.splitting.loss_form import CheckedForms, LossForm
 from pushreduce.gradients.splitting.rows import Count, Layout, size_of
 from pushreduce.gradients.splitting.split import Split
 
@@ -86,6 +84,8 @@ class SplitPolicy:
         self._passed: Verdict | None = None
         """The reductions that have fitted in all checks, or None until a check has passed."""
         self._checked_forms = CheckedForms()
+        self._checked_numbers: Collection[int] = ()
+        """The micro-batches of the present step whose losses count as checked."""
         self._step_with_new_loss = 0
         """The last step in which the loss has changed. Any of its micro-batches may have the new term."""
         self._max_check_rows = sys.maxsize
@@ -142,13 +142,7 @@ class SplitPolicy:
         if self._known is not None:
             self.split = self._known
             return
-        for number, inputs in enumerate(micro_batches):
-            # A check changes the policy's state, so each micro-batch needs these conditions anew.
-            is_scheduled = self._num_steps >= self._next_check_step
-            lacks_final_check = is_last and self._last_passed_step < self._num_steps
-            is_due = is_scheduled or lacks_final_check or self._num_steps == self._step_with_new_loss
-            if self.num_rows(inputs) > 1 and (is_due or self._uneven_counts(inputs)):
-                self._run_check(inputs, partial(run, number))
+        self._run_due_checks(micro_batches, run, is_last=is_last)
         self._has_split_unchecked |= self.is_unchecked
 
     @property
@@ -156,18 +150,21 @@ class SplitPolicy:
         """Whether the present step splits its micro-batches, and relies on the check of an earlier step."""
         return self.split is not None and self._last_passed_step < self._num_steps
 
-    def note_loss(self, loss: torch.Tensor, *, is_split: bool) -> None:
-        """Takes the loss of one of the step's passes, and tells the combiner if it is split without a check's cover."""
-        if self.split is None or self._known is not None:
-            return
-        if not self.is_unchecked:
-            self._checked_forms.add(form_of(loss))
-        elif is_split and not self._checked_forms.covers(form_of(loss)):
+    @property
+    def needs_forms(self) -> bool:
+        """Whether the present step's split rests on checks, so that `note_form` must see the loss of each pass."""
+        return self.split is not None and self._known is None
+
+    def note_form(self, form: LossForm, number: int) -> None:
+        """Takes the loss of a pass over micro-batch `number`, and tells the combiner if no check has covered it."""
+        if number in self._checked_numbers:
+            self._checked_forms.add(form)
+        elif not self._checked_forms.covers(form):
             self._divider.combiner.sees_new_loss = True
 
     def check_again(self) -> None:
         """Makes the next `review` repeat the present step with a check, because its loss has changed."""
-        self._step_with_new_loss = self._num_steps
+        self._next_check_step = self._step_with_new_loss = self._num_steps
         self._num_steps -= 1
         self.split = None
         self._has_split_unchecked = False  # The earlier steps had the loss of their checks.
@@ -175,6 +172,26 @@ class SplitPolicy:
     def num_rows(self, inputs: Any) -> int:
         """Returns the rows of a micro-batch that the ranks may divide. One that stays whole counts as one row."""
         return 1 if self._is_whole else self._layout.num_rows(inputs)
+
+    def _run_due_checks(
+        self, micro_batches: Sequence[Any], run: Callable[[int, Any], Any], *, is_last: bool
+    ) -> None:
+        """Checks those of the step's micro-batches that need it, and sets `_checked_numbers`. It is collective."""
+        is_first = self._passed is None
+        has_new_loss = self._num_steps == self._step_with_new_loss
+        tried = set()
+        for number, inputs in enumerate(micro_batches):
+            # A check changes the policy's state, so each micro-batch needs these conditions anew.
+            is_scheduled = self._num_steps >= self._next_check_step
+            lacks_final_check = is_last and self._last_passed_step < self._num_steps
+            is_due = is_scheduled or lacks_final_check or has_new_loss
+            if self.num_rows(inputs) > 1 and (is_due or self._uneven_counts(inputs)):
+                self._run_check(inputs, partial(run, number))
+                tried.add(number)
+        if self._last_passed_step < self._num_steps:
+            self._checked_numbers = ()
+        else:  # A rank learns its first forms from its own passes, whichever micro-batches those have.
+            self._checked_numbers = range(len(micro_batches)) if is_first or has_new_loss else tried
 
     def _hooked_weight(self, *, is_compared: bool) -> str:
         """Returns the name of a trainable weight with a gradient hook of the script on any rank, or "".

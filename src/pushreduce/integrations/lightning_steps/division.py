@@ -17,6 +17,7 @@ import torch
 from lightning_utilities.core.apply_func import apply_to_collection
 
 from pushreduce.algorithms.auto.choice import is_local
+from pushreduce.gradients.mean_gradient import MeanGradient
 from pushreduce.gradients.micro_batches import DividedMicroBatches
 from pushreduce.gradients.named_algorithm import Synchroniser, combiner_of, stepped_by
 from pushreduce.gradients.passes import DividedPasses, with_own_generators
@@ -184,7 +185,7 @@ class Division:
         before_update = [*_READERS_OF_GRADIENTS, "optimizer_step", *_BETWEEN_PASSES * (len(inputs) > 1)]
         parameters = list(self._module.parameters())
         # Repeating the step for a check needs its earlier gradients, such as those of an epoch's first pass.
-        may_repeat = self._policy.is_unchecked
+        may_repeat = self._policy.needs_forms and isinstance(self.synchroniser, MeanGradient)
         earlier = {each: each.grad.clone() for each in parameters if may_repeat and each.grad is not None}
         with self._passes.accumulating(
             inputs,
