@@ -31,7 +31,7 @@ FAULTS = {
         "        for weight in (each for each in group['params'] if each.grad is not None):\n"
         "            weight.data.sub_(weight.grad.sign(), alpha=group['lr'])\n"
         "Forecast.make = step_alone\n"
-        "PipeSGD._apply_mean = lambda *arguments: None"
+        "PipeSGD._local_update = lambda self: None"
     ),
 }
 
