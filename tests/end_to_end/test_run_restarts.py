@@ -143,7 +143,8 @@ def test_the_outer_momentum_outlasts_a_lost_host(hosts):  # noqa: F811
         return state_file.read(path)["optimizer"]["pushreduce"]["common"]
 
     (hosts.disk(1) / "hold10").touch()
-    first, second = hosts.start_both(*options.split(), FINETUNE)
+    # A host without rows has an outdated optimizer, and saves nothing.
+    first, second = hosts.start_both(*options.split(), FINETUNE, "--equal-shares")
     await_text(second, "step 10 done")
     second.kill()
     await_text(first, "alone")

@@ -4,6 +4,7 @@ import argparse
 import json
 import time
 from pathlib import Path
+from unittest.mock import patch
 
 import torch
 from torch import nn
@@ -11,10 +12,15 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--arguments", type=json.loads, default={})
+parser.add_argument(
+    "--equal-shares", action="store_true", help="Keeps a busy machine from making a host idle."
+)
 parser.add_argument("--same-rows", action="store_true", help="Gives all hosts the same gradient.")
 parser.add_argument("--stream", action="store_true")
 parser.add_argument("--twice", action="store_true")
 options = parser.parse_args()
+if options.equal_shares:
+    patch("pushreduce.algorithms.base.shares._MIN_SAVED_SECONDS", float("inf")).start()
 
 
 class Model(nn.Sequential):
