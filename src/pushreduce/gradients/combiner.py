@@ -34,7 +34,7 @@ class Combiner(ABC):
     works_alone = False
     """Whether each rank keeps its own gradient, because all compute the whole step."""
     sees_new_loss = False
-    """Whether this rank has split a loss in the present step that no check has covered."""
+    """Whether this rank has computed a loss in the present step that no check has covered."""
     has_new_loss = False
     """Whether the ranks have told each other that any of them `sees_new_loss`, so that the step must be repeated."""
 
