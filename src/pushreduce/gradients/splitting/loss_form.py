@@ -53,8 +53,8 @@ class LossForm:
     """The last operations that have computed a loss, and the weights with which its parts count.
 
     Create it before the backward pass, and read `weights` afterwards. A term's weight is the gradient that reaches
-    it, so it does not matter how the script has combined the terms. On a GPU, reading a weight waits for the work
-    before it. A loss with only one term needs none.
+    it, so it does not matter how the script has combined the terms. Reading a value from a GPU waits for the work
+    before it, which happens if the loss has several terms, or a constant factor that lies on the GPU.
     """
 
     def __init__(self, loss: torch.Tensor) -> None:
@@ -100,8 +100,9 @@ class CheckedForms:
         self._largest_weights: dict[tuple[str | type, ...], list[float]] = {}
 
     def add(self, form: LossForm) -> None:
-        earlier = self._largest_weights.get(form.kinds, form.weights)
-        self._largest_weights[form.kinds] = list(map(max, earlier, form.weights, strict=True))
+        weights = form.weights
+        earlier = self._largest_weights.get(form.kinds, weights)
+        self._largest_weights[form.kinds] = list(map(max, earlier, weights, strict=True))
 
     def covers(self, form: LossForm) -> bool:
         """Returns whether a checked loss has had the same operations, and weights that were not much smaller."""

@@ -143,12 +143,7 @@ class SplitPolicy:
             self.split = self._known
             return
         self._run_due_checks(micro_batches, run, is_last=is_last)
-        self._has_split_unchecked |= self.is_unchecked
-
-    @property
-    def is_unchecked(self) -> bool:
-        """Whether the present step splits its micro-batches, and relies on the check of an earlier step."""
-        return self.split is not None and self._last_passed_step < self._num_steps
+        self._has_split_unchecked |= self.split is not None and self._last_passed_step < self._num_steps
 
     @property
     def needs_forms(self) -> bool:
