@@ -134,7 +134,8 @@ start_in_background() {
   echo "Further tests run in the background. To watch them: tail -f $logs/background"
   # Job control gives the command its own process group, to which clean_up sends SIGINT.
   set -m
-  "$@" </dev/null >>"$logs/background" 2>&1 &
+  # pytest handles that signal itself, so without the trap the next part would start.
+  (trap 'exit 130' INT && "$@") </dev/null >>"$logs/background" 2>&1 &
   background=$!
   set +m
 }
