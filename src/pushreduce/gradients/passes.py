@@ -14,7 +14,7 @@ from pushreduce.gradients.micro_batches import DividedMicroBatches
 from pushreduce.gradients.splitting.logged_values import LoggedValues
 from pushreduce.gradients.splitting.loss_form import LossForm
 from pushreduce.gradients.splitting.policy import SplitPolicy
-from pushreduce.gradients.splitting.rows import size_of
+from pushreduce.gradients.splitting.rows import size_of, with_new_tensors
 from pushreduce.gradients.splitting.side_effects import SideEffects
 from pushreduce.gradients.splitting.split import RowSlice, weighing_gradients
 from pushreduce.optimizer.batches.random_state import Generators, reseed
@@ -66,6 +66,11 @@ class DividedPasses:
         self._sending_slice: RowSlice | None = None
         """The slice during whose pass this rank sends the gradients of the present step, if any."""
 
+    @property
+    def _watches_loss(self) -> bool:
+        """Whether the present step is repeated if its loss has changed."""
+        return self.policy is not None and self.policy.needs_forms
+
     @contextmanager
     def accumulating(
         self,
@@ -115,7 +120,11 @@ class DividedPasses:
             for index, rows in own_rows.items():
                 if split is not None and len(rows) < num_rows[index]:
                     row_slices.append(replace(wholes[index], rows=rows, split=split))
-                elif rows.start == 0:  # Without a split, the rank with the first row computes all rows.
+                elif rows.start > 0:  # Without a split, the rank with the first row computes all rows.
+                    continue
+                elif self._watches_loss:  # A pass may edit its inputs, which a repeated step needs unchanged.
+                    row_slices.append(replace(wholes[index], whole=with_new_tensors(wholes[index].whole)))
+                else:
                     row_slices.append(wholes[index])
             # The gradients of a pass with the weight 0 are discarded.
             may_send = row_slices and row_slices[-1].weight and not may_edit_after_pass
@@ -149,12 +158,12 @@ class DividedPasses:
             nullcontext() if self.divider.is_repeated_everywhere else seeded,
             weighing_gradients(self.divider.model, row_slice.weight),
             self.divider.last_pass(row_slice.weight) if sends else nullcontext(),
-            overriding(self, _forms=forms if self.policy is not None and self.policy.needs_forms else None),
+            overriding(self, _forms=forms if self._watches_loss else None),
         ):
             yield logged
         for form in forms:
             assert self.policy is not None
-            self.policy.note_form(form, row_slice.number)
+            self.policy.note_form(form, row_slice)
         if logged and (row_slice.num_copies == 1 or self.divider.ranks.rank == 0):
             self.logged.add(self._step_number, row_slice, logged)
 

@@ -1,6 +1,7 @@
 """A plain loop with `DividedStep` ends with the weights of the same loop on one machine, whatever its habits."""
 
 import gc
+import random
 import weakref
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
@@ -15,6 +16,7 @@ from pushreduce import DistributedOptimizer, DividedStep
 from pushreduce.communication.interface.errors import CoordinationError, UsageError
 from pushreduce.communication.simulated.communicator import SimulatedCluster
 from pushreduce.gradients.splitting import equivalence_check
+from pushreduce.overrides import overriding
 
 NUM_STEPS = 24
 SECONDS_PER_ROW = (0.01, 0.03, 0.02)
@@ -189,6 +191,26 @@ def gains_term_in_last_micro_batch(loop, number):
     loop.update()
 
 
+def has_term_in_middle_micro_batch(loop, number):
+    def loss(model, rows):
+        has_term = rows[1].max() == 0
+        return mean_loss(model, rows) + compared_rows(model, rows) if has_term else mean_loss(model, rows)
+
+    inputs, labels = batch_of(number)
+    plain_task = inputs, labels.clamp(min=1)
+    loop.accumulate([plain_task, (inputs.flip(1), torch.zeros_like(labels)), plain_task], loss)
+    loop.update()
+
+
+def edits_batches_of_repeated_step(loop, number):
+    def loss(model, rows):
+        rows[0].mul_(0.5)
+        return mean_loss(model, rows) + (number >= 12) * first_layers_only(model, rows)
+
+    loop.accumulate([batch_of(100 * part + number) for part in range(5)], loss)
+    loop.update()
+
+
 def gains_term_that_can_be_split(loop, number):
     def loss(model, rows):
         return (
@@ -318,6 +340,8 @@ HABITS = [
     raises_factor_from_zero,
     raises_factor_that_a_check_overlooks,
     gains_term_in_last_micro_batch,
+    has_term_in_middle_micro_batch,
+    edits_batches_of_repeated_step,
     gains_term_that_can_be_split,
     clamps_after_accumulating,
     keeps_zeros,
@@ -541,6 +565,56 @@ def test_a_factor_that_rises_in_every_step_costs_few_checks():
     together(habit, num_ranks=2)
     # Steps 1, 2, 5, 10 and 20 have a check of four passes. The factors 1 and 5 each add one, and a repeated pass.
     assert max(num_passes) == NUM_STEPS + 5 * 4 + 2 * 5
+
+
+@pytest.mark.parametrize("first_step", [10, 13], ids=["with a check", "without"])
+@pytest.mark.parametrize("draw", [random.random, lambda: torch.rand(())], ids=["Python", "torch"])
+def test_a_random_term_that_no_check_has_drawn_is_not_split(draw, first_step, monkeypatch, capfd):
+    monkeypatch.setattr(equivalence_check, "_without_noise", lambda model: overriding(model, is_checked=True))
+
+    def habit(loop, number):
+        def loss(model, rows):
+            chance = 1 if number + 1 >= first_step and not hasattr(model, "is_checked") else 0
+            return mean_loss(model, rows) + float(draw() < chance) * compared_rows(model, rows)
+
+        loop.backward(batch_of(number), loss)
+        loop.update()
+
+    assert_like(together(habit), alone(habit))
+    assert "at random" in capfd.readouterr().err
+
+
+def test_a_loss_that_draws_and_keeps_its_terms_stays_split(capfd):
+    def loss(model, rows):
+        torch.rand(())  # LayerDrop draws such a number even if it never drops a layer.
+        return mean_loss(model, rows)
+
+    def habit(loop, number):
+        loop.backward(batch_of(number), loss)
+        loop.update()
+
+    assert_like(together(habit), alone(habit))
+    assert "cannot be split" not in capfd.readouterr().err
+
+
+def test_a_loss_that_changes_in_most_steps_gets_no_further_checks(capfd):
+    sizes = []
+
+    def habit(loop, number):
+        def loss(model, rows):
+            sizes.append((number, len(rows[0])))
+            losses = cross_entropy(model(rows[0]), rows[1], reduction="none")
+            for _ in range(number):
+                losses = losses.abs()
+            return losses.mean()
+
+        loop.backward(batch_of(number), loss)
+        loop.update()
+
+    loops = together(habit, num_ranks=2)
+    assert [size for number, size in sizes if number == NUM_STEPS - 1] == [12, 12]
+    assert "keeps changing" in capfd.readouterr().err
+    assert_like(loops, alone(habit))
 
 
 def test_a_forecast_also_notices_a_new_term(capfd):

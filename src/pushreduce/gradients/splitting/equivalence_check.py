@@ -21,6 +21,7 @@ from torch import nn
 from pushreduce.algorithms.base.local_update import without_gradients
 from pushreduce.gradients.splitting.rows import Count, Layout
 from pushreduce.gradients.splitting.saved_state import SavedState
+from pushreduce.gradients.splitting.side_effects import random_state
 from pushreduce.gradients.splitting.split import MEAN_OVER_ROWS, Reduction, RowSlice, Split, combined
 from pushreduce.optimizer.batches.random_state import Generators
 from pushreduce.overrides import overriding, wrapping
@@ -64,6 +65,8 @@ class Verdict(NamedTuple):
     """The most rows that a later check should compute at once."""
     tested_counts: Collection[Count] = ()
     """The counts in whose mean per row the slices have differed. Only then does a mean over one differ from others."""
+    has_drawn: bool = False
+    """Whether a pass has drawn random numbers besides dropout. Other draws might have given the loss other terms."""
 
 
 class _Outcome(NamedTuple):
@@ -74,6 +77,7 @@ class _Outcome(NamedTuple):
     values: dict[str, Any]
     counters: set[str]
     """The names of the values that are whole numbers by their type."""
+    has_drawn: bool
 
     @property
     def gradient(self) -> torch.Tensor:
@@ -138,7 +142,9 @@ def common_to(verdicts: Sequence[Verdict]) -> Verdict:
         for name in names
     }
     tested_counts = list({count for verdict in verdicts for count in verdict.tested_counts})
-    return Verdict(common([verdict.gradient for verdict in verdicts]), values, tested_counts=tested_counts)
+    has_drawn = any(verdict.has_drawn for verdict in verdicts)
+    gradient = common([verdict.gradient for verdict in verdicts])
+    return Verdict(gradient, values, tested_counts=tested_counts, has_drawn=has_drawn)
 
 
 def _try_rows(
@@ -184,7 +190,7 @@ def _try_rows(
         if len({fmean(by_row[row_slice.rows.start : row_slice.rows.stop]) for row_slice in row_slices}) > 1
     ]
     values = _reductions_of_values(linear, row_slices, outcomes, whole)
-    return Verdict(gradient_reductions, values, tested_counts=tested_counts)
+    return Verdict(gradient_reductions, values, tested_counts=tested_counts, has_drawn=whole.has_drawn)
 
 
 def _gpus_of(model: nn.Module) -> set[torch.device]:
@@ -272,6 +278,8 @@ def _is_whole_number(value: Any) -> bool:
 
 def _outcome_of(row_slice: RowSlice, run: ForwardBackward, model: nn.Module) -> _Outcome:
     """Runs the pass of a slice without noise. The earlier gradients and the generators stay as they are."""
+    device = next(model.parameters()).device
+    before = random_state(device)
     with (
         Generators().restoring(),  # These are the generators of Python, NumPy and torch's CPU.
         torch.random.fork_rng(devices=_gpus_of(model)),
@@ -280,10 +288,11 @@ def _outcome_of(row_slice: RowSlice, run: ForwardBackward, model: nn.Module) -> 
         _without_noise(model),
     ):
         logged = run(row_slice.inputs())
+        has_drawn = random_state(device) != before
         gradients = [_sample_of_gradient(weight) for weight in model.parameters() if weight.requires_grad]
     values = {name: as_logged(value) for name, value in logged.items()}
     counters = {name for name, value in logged.items() if _is_whole_number(value)}
-    return _Outcome(gradients, values, counters)
+    return _Outcome(gradients, values, counters, has_drawn)
 
 
 def _sample_of_gradient(parameter: nn.Parameter) -> torch.Tensor:

@@ -11,6 +11,7 @@ the loss has changed (see `loss_form`), and that step is then computed again.
 from __future__ import annotations
 
 import sys
+from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any
@@ -22,7 +23,7 @@ from pushreduce.gradients.micro_batches import DividedMicroBatches
 from pushreduce.gradients.splitting.equivalence_check import Verdict, check_equivalence, common_to
 from pushreduce.gradients.splitting.loss_form import CheckedForms, LossForm
 from pushreduce.gradients.splitting.rows import Count, Layout, size_of
-from pushreduce.gradients.splitting.split import Split
+from pushreduce.gradients.splitting.split import RowSlice, Split
 
 _ENOUGH_MICRO_BATCHES = 4
 """The number of micro-batches per rank from which they stay whole, since splitting would hardly improve the balance."""
@@ -31,6 +32,9 @@ _STEPS_OF_CHECKS = (1, 2, 5, 10, 20, 50, 100, 200, 500)
 
 The numbers are round in order to catch a term that a loss adds only in every tenth or hundredth step.
 """
+_MAX_REPEATS = 10
+_STEPS_FOR_MAX_REPEATS = 50
+"""Splitting ends once that many steps within so many have had a new loss. Their checks cost more than it gains."""
 
 
 class SplitPolicy:
@@ -45,8 +49,8 @@ class SplitPolicy:
     - Undecided (`split` is None): no check has run yet, or the last one was inconclusive. Micro-batches are computed
       whole, and the next one with several rows gets a check.
     - Splitting (`split` is set): the loss is known, or the last check has passed. The next check may lead to any state.
-    - Whole (`_is_whole`): a check has failed, the inputs cannot be split, a weight has a hook of the script, or a step
-      has enough micro-batches anyway. This state is final.
+    - Whole (`_is_whole`): a check has failed, the inputs cannot be split, a weight has a hook of the script, the
+      checks cannot keep up with the loss's changes, or a step has enough micro-batches anyway. This state is final.
 
     Args:
         divider: Divides the work by the ranks' speeds. Its batch size is the number of micro-batches in a step.
@@ -86,8 +90,8 @@ class SplitPolicy:
         self._checked_forms = CheckedForms()
         self._checked_numbers: Collection[int] = ()
         """The micro-batches of the present step whose losses count as checked."""
-        self._step_with_new_loss = 0
-        """The last step in which the loss has changed. Any of its micro-batches may have the new term."""
+        self._steps_with_new_loss: deque[int] = deque(maxlen=_MAX_REPEATS)
+        """The last steps in which the loss has changed."""
         self._max_check_rows = sys.maxsize
         """The most rows that a check may compute at once, which shrinks if one runs out of memory."""
         self._library_hooks: dict[int, object] = {}
@@ -150,16 +154,17 @@ class SplitPolicy:
         """Whether the present step's split rests on checks, so that `note_form` must see the loss of each pass."""
         return self.split is not None and self._known is None
 
-    def note_form(self, form: LossForm, number: int) -> None:
-        """Takes the loss of a pass over micro-batch `number`, and tells the combiner if no check has covered it."""
-        if number in self._checked_numbers:
+    def note_form(self, form: LossForm, row_slice: RowSlice) -> None:
+        """Takes the loss of a pass, and tells the combiner if that was split although no check has covered it."""
+        if row_slice.number in self._checked_numbers:
             self._checked_forms.add(form)
-        elif not self._checked_forms.covers(form):
+        elif row_slice.split is not None and not self._checked_forms.covers(form):
             self._divider.combiner.sees_new_loss = True
 
     def check_again(self) -> None:
         """Makes the next `review` repeat the present step with a check, because its loss has changed."""
-        self._next_check_step = self._step_with_new_loss = self._num_steps
+        self._next_check_step = self._num_steps
+        self._steps_with_new_loss.append(self._num_steps)
         self._num_steps -= 1
         self.split = None
         self._has_split_unchecked = False  # The earlier steps had the loss of their checks.
@@ -173,20 +178,35 @@ class SplitPolicy:
     ) -> None:
         """Checks those of the step's micro-batches that need it, and sets `_checked_numbers`. It is collective."""
         is_first = self._passed is None
-        has_new_loss = self._num_steps == self._step_with_new_loss
+        has_new_loss = self._num_steps in self._steps_with_new_loss
         tried = set()
         for number, inputs in enumerate(micro_batches):
             # A check changes the policy's state, so each micro-batch needs these conditions anew.
             is_scheduled = self._num_steps >= self._next_check_step
             lacks_final_check = is_last and self._last_passed_step < self._num_steps
-            is_due = is_scheduled or lacks_final_check or has_new_loss
+            # Any micro-batch may have a term of its own, as when tasks alternate.
+            is_due = is_first or has_new_loss or is_scheduled or lacks_final_check
             if self.num_rows(inputs) > 1 and (is_due or self._uneven_counts(inputs)):
                 self._run_check(inputs, partial(run, number))
                 tried.add(number)
-        if self._last_passed_step < self._num_steps:
-            self._checked_numbers = ()
-        else:  # A rank learns its first forms from its own passes, whichever micro-batches those have.
-            self._checked_numbers = range(len(micro_batches)) if is_first or has_new_loss else tried
+        # The step's passes draw other numbers than the check, and so may have terms that it has lacked.
+        may_differ = not is_first and self._passed is not None and self._passed.has_drawn
+        self._checked_numbers = () if may_differ or self._last_passed_step < self._num_steps else tried
+        if not has_new_loss or self._is_whole:
+            return
+        if may_differ:
+            self._divider.notices.note_difference(
+                f"the micro-batches before step {self._global_step} were split by rows, which was inexact "
+                "if they have drawn a term that compares rows"
+            )
+            self._keep_whole("their loss has changed, and may draw its terms at random")
+        elif self._changes_too_often:
+            self._keep_whole("their loss keeps changing, and each change needs an equivalence check")
+
+    @property
+    def _changes_too_often(self) -> bool:
+        steps = self._steps_with_new_loss
+        return len(steps) == _MAX_REPEATS and steps[-1] - steps[0] < _STEPS_FOR_MAX_REPEATS
 
     def _hooked_weight(self, *, is_compared: bool) -> str:
         """Returns the name of a trainable weight with a gradient hook of the script on any rank, or "".

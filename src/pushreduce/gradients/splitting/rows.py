@@ -6,8 +6,9 @@ texts.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy
+from functools import partial
 from typing import Any, Literal, NamedTuple
 
 import torch
@@ -53,7 +54,7 @@ class Layout(NamedTuple):
 
     def take(self, inputs: Any, rows: range) -> Any:
         """Returns a copy of the inputs with only these rows, which a pass may change in place."""
-        return _rows_of(inputs, rows, self.num_rows(inputs))
+        return _with_columns(inputs, partial(_rows_of, rows=rows, num_rows=self.num_rows(inputs)))
 
     def counts_in(self, inputs: Any) -> list[Count]:
         """Returns all that a loss might be a mean over, apart from the rows themselves."""
@@ -86,7 +87,12 @@ class Layout(NamedTuple):
 
 def with_new_containers(inputs: Any) -> Any:
     """Returns all rows of inputs of any layout, in new containers, because a trainer's pass removes the labels."""
-    return _rows_of(inputs, rows=None, num_rows=1)
+    return _with_columns(inputs, lambda column: column)
+
+
+def with_new_tensors(inputs: Any) -> Any:
+    """Returns a copy of all rows of inputs of any layout, which a pass may change in place."""
+    return _with_columns(inputs, lambda column: column.clone() if torch.is_tensor(column) else column[:])
 
 
 def size_of(inputs: Any) -> int:
@@ -113,30 +119,30 @@ def _columns(inputs: Any, path: tuple[object, ...] = ()) -> Iterator[tuple[str, 
             yield from _columns(item, (*path, index))
 
 
-def _rows_of(value: Any, rows: range | None, num_rows: int) -> Any:
-    """Copies the containers in a value, and selects the rows of its columns unless `rows` is None.
-
-    `num_rows` is the number of rows in the whole micro-batch, and so the length of one block of a column.
-    """
+def _with_columns(value: Any, replace: Callable[[Any], Any]) -> Any:
+    """Copies the containers in a value, and puts `replace(column)` in the place of each column."""
     if _is_column(value):
-        if rows is None:
-            return value
-        block_starts = range(0, len(value), num_rows)
-        blocks = [value[start + rows.start : start + rows.stop] for start in block_starts]
-        if isinstance(value, torch.Tensor):
-            return torch.cat(blocks)
-        empty = value[:0]  # The texts stay in a list or in a tuple, whichever they came in.
-        return sum(blocks, empty)
+        return replace(value)
     if isinstance(value, Mapping):
         result: Any = copy(value)
         for key, item in value.items():
-            result[key] = _rows_of(item, rows, num_rows)
+            result[key] = _with_columns(item, replace)
         return result
     if isinstance(value, list | tuple):
-        items = [_rows_of(item, rows, num_rows) for item in value]
+        items = [_with_columns(item, replace) for item in value]
         is_named_tuple = hasattr(value, "_fields")
         return type(value)(*items) if is_named_tuple else type(value)(items)
     return value
+
+
+def _rows_of(column: Any, rows: range, num_rows: int) -> Any:
+    """Returns a copy of these rows of a column. `num_rows` is the length of each of its blocks."""
+    block_starts = range(0, len(column), num_rows)
+    blocks = [column[start + rows.start : start + rows.stop] for start in block_starts]
+    if isinstance(column, torch.Tensor):
+        return torch.cat(blocks)
+    empty = column[:0]  # The texts stay in a list or in a tuple, whichever they came in.
+    return sum(blocks, empty)
 
 
 def _kinds_of(column: Any) -> list[Kind]:

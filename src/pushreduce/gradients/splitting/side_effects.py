@@ -56,10 +56,10 @@ class SideEffects:
             torch.default_generator.manual_seed(seed)
             if device.type == "cuda":
                 torch.cuda.manual_seed(seed)
-            before = _random_state(device) if self._is_watching else None
+            before = random_state(device) if self._is_watching else None
             yield
             if before is not None:
-                self._has_drawn |= _random_state(device) != before
+                self._has_drawn |= random_state(device) != before
 
     @contextmanager
     def watching(self, divider: DividedMicroBatches) -> Iterator[None]:
@@ -116,7 +116,7 @@ class SideEffects:
         return listed(names, "and") if names else ""
 
 
-def _random_state(device: torch.device) -> list[Any]:
+def random_state(device: torch.device) -> list[Any]:
     """Returns the states of the global generators and of the device's, in a form that `!=` can compare."""
     gpu_state = torch.cuda.get_rng_state(device).tolist() if device.type == "cuda" else None
     return [*Generators().state(), gpu_state]
