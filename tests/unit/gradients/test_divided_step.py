@@ -202,6 +202,19 @@ def has_term_in_middle_micro_batch(loop, number):
     loop.update()
 
 
+def has_term_whose_first_check_shows_nothing(loop, number):
+    def loss(model, rows):
+        if rows[1].max() > 0:
+            return mean_loss(model, rows)
+        is_kept = torch.full((len(rows[0]), 1), number > 0)
+        return compared_rows(lambda inputs: model(inputs) * is_kept, rows)
+
+    inputs, labels = batch_of(number)
+    plain_task = inputs, labels.clamp(min=1)
+    loop.accumulate([plain_task, (inputs.flip(1), torch.zeros_like(labels)), plain_task], loss)
+    loop.update()
+
+
 def edits_batches_of_repeated_step(loop, number):
     def loss(model, rows):
         rows[0].mul_(0.5)
@@ -340,7 +353,6 @@ HABITS = [
     raises_factor_from_zero,
     raises_factor_that_a_check_overlooks,
     gains_term_in_last_micro_batch,
-    has_term_in_middle_micro_batch,
     edits_batches_of_repeated_step,
     gains_term_that_can_be_split,
     clamps_after_accumulating,
@@ -582,6 +594,28 @@ def test_a_random_term_that_no_check_has_drawn_is_not_split(draw, first_step, mo
 
     assert_like(together(habit), alone(habit))
     assert "at random" in capfd.readouterr().err
+
+
+def test_a_random_term_that_only_the_first_pass_has_drawn_ends_the_splitting(monkeypatch, capfd):
+    monkeypatch.setattr(equivalence_check, "_without_noise", lambda model: overriding(model, is_checked=True))
+
+    def habit(loop, number):
+        def loss(model, rows):
+            chance = 1 if number % 3 == 0 and not hasattr(model, "is_checked") else 0
+            return mean_loss(model, rows) + float(random.random() < chance) * compared_rows(model, rows)
+
+        loop.backward(batch_of(number), loss)
+        loop.update()
+
+    together(habit)
+    said = capfd.readouterr().err
+    assert "at random" in said
+    assert "before step 2" in said
+
+
+@pytest.mark.parametrize("habit", [has_term_in_middle_micro_batch, has_term_whose_first_check_shows_nothing])
+def test_one_micro_batch_does_not_vouch_for_another(habit):
+    assert_like(together(habit, num_ranks=2), alone(habit))
 
 
 def test_a_loss_that_draws_and_keeps_its_terms_stays_split(capfd):

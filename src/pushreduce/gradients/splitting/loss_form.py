@@ -75,6 +75,13 @@ class LossForm:
         of_terms = [gradient / (self._gradients[0] or 1.0) for gradient in self._gradients]
         return [weight if math.isfinite(weight) else 0.0 for weight in (*self._factors, *of_terms)]
 
+    def is_like(self, other: LossForm) -> bool:
+        """Returns whether both losses have the same operations, and no weight is much larger in either."""
+        if self.kinds != other.kinds:
+            return False
+        pairs = zip(self.weights, other.weights, strict=True)
+        return all(max(pair) <= _MAX_GROWTH * min(pair) for pair in pairs)
+
 
 def _last_results(loss: torch.Tensor) -> list[_Result]:
     """Returns the loss and the results from which it was computed, the nearest first."""

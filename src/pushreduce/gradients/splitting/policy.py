@@ -88,6 +88,7 @@ class SplitPolicy:
         self._passed: Verdict | None = None
         """The reductions that have fitted in all checks, or None until a check has passed."""
         self._checked_forms = CheckedForms()
+        self._first_form: LossForm | None = None
         self._checked_numbers: Collection[int] = ()
         """The micro-batches of the present step whose losses count as checked."""
         self._steps_with_new_loss: deque[int] = deque(maxlen=_MAX_REPEATS)
@@ -156,10 +157,18 @@ class SplitPolicy:
 
     def note_form(self, form: LossForm, row_slice: RowSlice) -> None:
         """Takes the loss of a pass, and tells the combiner if that was split although no check has covered it."""
-        if row_slice.number in self._checked_numbers:
+        self._first_form = self._first_form or form
+        if self._draws_numbers:
+            # A pass draws other numbers than a check, so only a loss that never changes is the checked one.
+            self._divider.combiner.sees_new_loss |= not form.is_like(self._first_form)
+        elif row_slice.number in self._checked_numbers:
             self._checked_forms.add(form)
-        elif row_slice.split is not None and not self._checked_forms.covers(form):
-            self._divider.combiner.sees_new_loss = True
+        elif row_slice.split is not None:
+            self._divider.combiner.sees_new_loss |= not self._checked_forms.covers(form)
+
+    @property
+    def _draws_numbers(self) -> bool:
+        return self._passed is not None and self._passed.has_drawn
 
     def check_again(self) -> None:
         """Makes the next `review` repeat the present step with a check, because its loss has changed."""
@@ -179,7 +188,7 @@ class SplitPolicy:
         """Checks those of the step's micro-batches that need it, and sets `_checked_numbers`. It is collective."""
         is_first = self._passed is None
         has_new_loss = self._num_steps in self._steps_with_new_loss
-        tried = set()
+        has_passed: dict[int, bool] = {}
         for number, inputs in enumerate(micro_batches):
             # A check changes the policy's state, so each micro-batch needs these conditions anew.
             is_scheduled = self._num_steps >= self._next_check_step
@@ -187,21 +196,25 @@ class SplitPolicy:
             # Any micro-batch may have a term of its own, as when tasks alternate.
             is_due = is_first or has_new_loss or is_scheduled or lacks_final_check
             if self.num_rows(inputs) > 1 and (is_due or self._uneven_counts(inputs)):
-                self._run_check(inputs, partial(run, number))
-                tried.add(number)
-        # The step's passes draw other numbers than the check, and so may have terms that it has lacked.
-        may_differ = not is_first and self._passed is not None and self._passed.has_drawn
-        self._checked_numbers = () if may_differ or self._last_passed_step < self._num_steps else tried
-        if not has_new_loss or self._is_whole:
-            return
-        if may_differ:
-            self._divider.notices.note_difference(
-                f"the micro-batches before step {self._global_step} were split by rows, which was inexact "
-                "if they have drawn a term that compares rows"
-            )
+                has_passed[number] = self._run_check(inputs, partial(run, number))
+        self._checked_numbers = [number for number in has_passed if has_passed[number]]
+        if has_new_loss and not self._is_whole:
+            self._judge_new_loss(have_all_passed=all(has_passed.values()))
+
+    def _judge_new_loss(self, *, have_all_passed: bool) -> None:
+        """Keeps micro-batches whole if the checks of a changed loss have not failed, but cannot be relied on."""
+        if self._draws_numbers:
+            if self._num_steps > 1:
+                self._divider.notices.note_difference(
+                    f"the micro-batches before step {self._global_step} were split by rows, which was "
+                    "inexact if they have drawn a term that compares rows"
+                )
             self._keep_whole("their loss has changed, and may draw its terms at random")
         elif self._changes_too_often:
             self._keep_whole("their loss keeps changing, and each change needs an equivalence check")
+        elif not have_all_passed:  # The new term may be in a micro-batch whose check has compared nothing.
+            self.split = None
+            self._next_check_step = self._num_steps
 
     @property
     def _changes_too_often(self) -> bool:
@@ -246,8 +259,12 @@ class SplitPolicy:
         by_count = self._layout.by_rows(inputs, untested)
         return {count: by_row for count, by_row in by_count.items() if len(set(by_row)) > 1}
 
-    def _run_check(self, inputs: Any, run: Callable[[Any], Any]) -> None:
-        """Tries to split one micro-batch, and changes the policy's state by all ranks' verdicts. It is collective."""
+    def _run_check(self, inputs: Any, run: Callable[[Any], Any]) -> bool:
+        """Tries to split one micro-batch, and changes the policy's state by all ranks' verdicts. It is collective.
+
+        Returns:
+            Whether the check has passed.
+        """
         divider = self._divider
         # The check's gradients must not be averaged between the ranks.
         with divider.combiner.accumulating(), divider.coordinator.stopwatch.setting_up():
@@ -267,7 +284,7 @@ class SplitPolicy:
                 self._next_check_step = (
                     self._num_steps if self.split is None else _check_after(self._num_steps)
                 )
-                return
+                return False
             # An error does not show that a step was inexact.
             self._has_split_unchecked &= failed.changes_buffers
             if failed.changes_weights:  # The check could not undo that.
@@ -275,17 +292,18 @@ class SplitPolicy:
                     f"{failed.obstacle}, and an equivalence check has added one such pass"
                 )
             self._keep_whole(failed.obstacle, changes_buffers=failed.changes_buffers)
-            return
+            return False
         # A check is inconclusive if the gradient of the whole micro-batch is 0 or not finite.
         if not all(verdict.is_conclusive for verdict in verdicts):
             self.split = None
             self._next_check_step = self._num_steps  # The next micro-batch with several rows gets a check.
-            return
+            return False
         passed = common_to(verdicts if self._passed is None else [self._passed, *verdicts])
         if obstacle := self._mismatch_in(passed):
             self._keep_whole(obstacle)
-            return
+            return False
         self._accept(passed)
+        return True
 
     def _accept(self, passed: Verdict) -> None:
         """Adopts the split that a check has confirmed, and schedules the next check.
